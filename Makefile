@@ -46,7 +46,7 @@ generate: $(VENV)/.ready ## Generate the protobuf modules, type hints, blocking 
 docs: $(VENV)/.ready ## Build the documentation in build/site
 	$(BIN)/python -m zensical build --strict --clean
 etcd37: $(VENV)/.ready ## Build etcd 3.7, which many tests compare Kvorum with (needs Go)
-	@$(BIN)/python -m tests.harness.etcd37_build
+	@$(BIN)/python -m harness.etcd37_build
 
 ##@ More tests
 test-all: test test-compiled test-variants test-conformance ## Run all tests, as CI does every week
@@ -54,7 +54,7 @@ test-variants: # in parallel, because the tests under gevent mostly wait
 	@$(MAKE) --jobs=2 --output-sync --no-print-directory test-gevent test-patched test-portable
 # etcd's tests have fixed deadlines, which a slow machine misses if they share it with other tests.
 test-conformance: setup ## Run a sample of etcd's own tests
-	$(BIN)/python -m tests.conformance --jobs=1 @tests/conformance/ci_sample.txt
+	$(BIN)/python -m tests.suites.conformance --jobs=1 @tests/suites/conformance/ci_sample.txt
 test-compiled: setup etcd37 ## Run the medium and slow tests with the compiled modules, and the quick tests of those modules
 	$(PYTEST_COMPILED) tests $(if $(INSTALLED),,-m "compiled_package or not quick")
 test-medium: setup ## Run the medium tests with the compiled modules, and the quick tests of those modules
@@ -79,15 +79,15 @@ coverage: $(VENV)/.ready ## Measure which lines the quick and medium tests run, 
 
 ##@ Long tests and benchmarks
 conformance: setup ## Run etcd's own test suites against Kvorum (needs Go; ARGS=--help)
-	$(BIN)/python -m tests.conformance $(ARGS)
+	$(BIN)/python -m tests.suites.conformance $(ARGS)
 kubernetes: setup ## Run a Kubernetes control plane on Kvorum while leaders are killed (ARGS=--help)
-	$(BIN)/python -m tests.kubernetes $(ARGS)
+	$(BIN)/python -m tests.suites.kubernetes $(ARGS)
 celery: setup ## Run Celery's own integration tests, with Redis as the control (needs redis-server; ARGS=--help)
-	$(BIN)/python -m tests.celery_suite $(ARGS)
+	$(BIN)/python -m tests.suites.celery $(ARGS)
 celery-endings: setup ## End tasks in every way on Kvorum and on Redis, and compare them (needs redis-server; ENDINGS=)
 	$(PYTEST_COMPILED) tests/e2e/celery/comparison --long --dist load -k test_every_ending $(ARGS)
 kubelet: $(VENV)/.ready ## Test the Helm chart on a real Kubernetes node (needs root, and lists what else; ARGS=--help)
-	$(BIN)/python -m tests.kubelet $(ARGS)
+	$(BIN)/python -m tests.suites.kubelet $(ARGS)
 test-image: $(VENV)/.ready ## Build the container image, and test a cluster of it (needs root, Podman, runc, debootstrap and Go)
 	$(PYTEST) tests/e2e/deploy/test_container.py -svv --long $(ARGS)
 crash: setup ## Kill a member at random moments and at failpoints (CYCLES=; needs Go)
@@ -130,7 +130,7 @@ results: ## Publish test and benchmark results in the README and the documentati
 screenshots: $(VENV)/.ready ## Take the README's pictures of the dashboard again (needs Chromium)
 	$(BIN)/python -m scripts.screenshot_dashboard
 recording: etcd37 ## Record the README's terminal session again
-	$(BIN)/python scripts/record_demo.py "$$($(BIN)/python -m tests.harness.etcd37_build)"
+	$(BIN)/python scripts/record_demo.py "$$($(BIN)/python -m harness.etcd37_build)"
 lock: $(VENV)/.ready ## Update requirements.lock from the environment
 	$(BIN)/python -m pip freeze --all --exclude pip --exclude-editable > requirements.lock
 

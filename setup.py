@@ -60,69 +60,71 @@ EXTRAS = {
 """No extra may name Kvorum itself, because an installer could look for that name in an index."""
 
 COMPILED_MODULES = {
-    "bolt": "layout trees",
-    "cli/ctl": "quoted_bytes",
-    "common": "fair_queue key_ranges record_memory sorting step_timer",
-    "common/metrics": "definitions types",
-    "http2/client": "connection",
-    "http2/core": (
-        "call_deadlines connection_timeouts endpoint frames grpc_framing grpc_headers"
-        " header_block_assembler header_validation hpack limits stream stream_states"
-    ),
-    "http2/server": (
-        "budget_shares call call_memory connection grpc_method http1 http_dispatcher http_messages"
-        " http_stream inprocess_call input_scheduler memory_budget request_headers server"
-        " server_context upload_admission"
-    ),
-    "local_store": "record_publisher",
-    "member/api/gateway": (
+    "_cli/ctl": "quoted_bytes",
+    "_common": "fair_queue key_ranges record_memory sorting step_timer",
+    "_common/metrics": "definitions types",
+    "_hosting/local_store": "record_publisher",
+    "_member/api/gateway": (
         "body_writer gateway incremental_decode incremental_encode jsonpb responses"
     ),
-    "member/api/http": "service",
-    "member/api/rpc": "kv kv_observer range_stream unary watch",
-    "member/auth": "range_perms",
-    "member/backend": (
+    "_member/api/http": "service",
+    "_member/api/rpc": "kv kv_observer range_stream unary watch",
+    "_member/auth": "range_perms",
+    "_member/backend": (
         "backend derived_index_file disk_thread hash joined_rows large_record_cache read_view"
         " readahead reader record_cache record_compression row_checksums write_buffer"
     ),
-    "member/lease": "expiry_queue lessor",
-    "member/mvcc": "kv_codec revision store store_reader",
-    "member/mvcc/index": "count_history creation_order disk_index key_index layered_index memtable",
-    "member/mvcc/watch": (
+    "_member/lease": "expiry_queue lessor",
+    "_member/mvcc": "kv_codec revision store store_reader",
+    "_member/mvcc/index": (
+        "count_history creation_order disk_index key_index layered_index memtable"
+    ),
+    "_member/mvcc/watch": (
         "event_batch hub interval_tree large_revision postponed_watchers progress_scheduler"
         " response_encoding stream types unsynced_watchers watcher_group"
     ),
-    "member/peer": (
+    "_member/peer": (
         "frame_decoder http_connection message_codec msgapp_codec peers rafthttp stream_reader"
         " stream_writer transport_context"
     ),
-    "member/raft": (
+    "_member/raft": (
         "codec core election entry_size follower heartbeat log membership message_validation"
         " progress protobuf_wire quorum rawnode read_index read_only replication step tracker"
         " types"
     ),
-    "member/server": "event_dispatcher",
-    "member/server/apply": "applier entry_validation state_machine v2request",
-    "member/server/authn": "authenticator",
-    "member/server/cluster": "transport_callbacks",
-    "member/server/consensus": (
+    "_member/server": "event_dispatcher",
+    "_member/server/apply": "applier entry_validation state_machine v2request",
+    "_member/server/authn": "authenticator",
+    "_member/server/cluster": "transport_callbacks",
+    "_member/server/consensus": (
         "applied_feed apply_driver inbox linearizable_reads log_persister message_filter outbox"
         " proposer raftnode request_codec"
     ),
-    "member/server/disk": "aio_fsync wal_writer",
-    "member/server/kv": (
+    "_member/server/disk": "aio_fsync wal_writer",
+    "_member/server/kv": (
         "key_access permissions queue_ranges quota range_requests request_parser request_types"
         " response_header short_lists txn txn_compares validate"
     ),
-    "member/server/leadership": "late_heartbeats",
-    "member/server/observability": "apply_metrics watch_latency",
-    "member/server/repair": "log_loss",
-    "member/server/repair/compare": "checkpoints",
-    "member/server/responses": "chunked_reads latency_metrics responder",
-    "member/server/sidecar": "activity_reporter call_sampler revision_authors sampling",
-    "member/snap": "bolt_tree_builder",
-    "member/wal": "decoder encoder log reader record seek",
-    "pb": "canonical_reader field_count varint wire_encoding",
+    "_member/server/leadership": "late_heartbeats",
+    "_member/server/observability": "apply_metrics watch_latency",
+    "_member/server/repair": "log_loss",
+    "_member/server/repair/compare": "checkpoints",
+    "_member/server/responses": "chunked_reads latency_metrics responder",
+    "_member/server/sidecar": "activity_reporter call_sampler revision_authors sampling",
+    "_member/snap": "bolt_tree_builder",
+    "_member/wal": "decoder encoder log reader record seek",
+    "_wire/bolt": "layout trees",
+    "_wire/http2/client": "connection",
+    "_wire/http2/core": (
+        "call_deadlines connection_timeouts endpoint frames grpc_framing grpc_headers"
+        " header_block_assembler header_validation hpack limits stream stream_states"
+    ),
+    "_wire/http2/server": (
+        "budget_shares call call_memory connection grpc_method http1 http_dispatcher http_messages"
+        " http_stream inprocess_call input_scheduler memory_budget request_headers server"
+        " server_context upload_admission"
+    ),
+    "_wire/pb": "canonical_reader field_count varint wire_encoding",
 }
 """The modules to compile, which are those on the hot path for requests. A module is left out if it
 defines a class that is subclassed elsewhere (``raft.storage``). Compiling the rest of the client

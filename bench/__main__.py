@@ -34,8 +34,8 @@ from bench.large.steps import STEPS, Step
 from bench.runner import ServerFactory, WorkloadResult, WorkloadRunner, create_server
 from bench.server_process import COMMON_FLAGS, ServerExecutable
 from bench.workloads import BenchmarkSettings, Workload, list_standard_workloads
+from harness.etcd37_build import ensure_etcd37
 from kvorum.compiled_modules import is_compiled
-from tests.harness.etcd37_build import ensure_etcd37
 
 REPO_ROOT: Final = Path(__file__).resolve().parent.parent
 RESULTS_DIR: Final = REPO_ROOT / "bench" / "results"

@@ -8,8 +8,8 @@ from typing import Final
 from bench.loadgen.grpc_client import AUTH_SERVICE, GrpcClient
 from bench.loadgen.tls_and_auth import PortWithCredentials
 from bench.server_process import MemberProcess, ReadinessProbe, ServerExecutable, probe_with_get
-from kvorum.pb import authpb
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import authpb
+from kvorum._wire.pb import etcdserverpb as pb
 
 LOGIN_REQUEST: Final = pb.AuthenticateRequest(name="user", password="bench")
 _ALL_KEYS_PERMISSION: Final = authpb.Permission(

@@ -19,7 +19,7 @@ from bench.server_process import (
     MemberProcess,
     ServerExecutable,
 )
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 CLUSTER_SIZE: Final = 3
 CLUSTER_FLAGS: Final = ("--heartbeat-interval=100", "--election-timeout=1000")

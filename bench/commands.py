@@ -24,8 +24,8 @@ from bench.loadgen.grpc_client import TXN, GrpcClient
 from bench.process_usage import wait_until_idle
 from bench.runner import WorkloadResult, get_server_order
 from bench.server_process import MemberProcess, ServerExecutable
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.etcd37_build import ensure_etcd37_binaries
+from harness.etcd37_build import ensure_etcd37_binaries
+from kvorum._wire.pb import etcdserverpb as pb
 
 LABELS: Final = ("etcd", "kvorum")
 TXN_BYTES: Final = 1 << 20

@@ -30,8 +30,8 @@ from bench.round_metrics import CpuMeter, RoundMetrics
 from bench.server_process import MemberProcess, ServerExecutable, ServerUnderTest
 from bench.slow_disk import SlowDisk
 from bench.workloads import BenchmarkSettings, Workload
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.free_ports import free_port
+from harness.certificates import CertificateAuthority
+from harness.free_ports import free_port
 from tests.interop.heavy_clients.deployment import run_relay
 
 OVERVIEW_METRICS: Final = ("member_percent", "member_mib", "p50_ms", "read_p50_ms")

@@ -21,7 +21,7 @@ from bench.go_programs import GoProcess, start_go_program
 from bench.loadgen.grpc_client import COMPACT, GrpcClient
 from bench.process_usage import MemoryUsage, read_memory_usage
 from bench.server_process import ServerExecutable
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 UPDATES_PER_SECOND: Final = 200
 

@@ -17,7 +17,7 @@ from bench.workloads import (
     BenchmarkSettings,
     Workload,
 )
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 MIN_FAILOVERS: Final = 6
 """The minimum number of failovers across all rounds."""

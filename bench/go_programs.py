@@ -17,7 +17,7 @@ from typing import IO, Any, Final
 
 from bench.loadgen.socket_loop import LoadError
 from bench.process_usage import get_process_cpu_seconds
-from tests.harness.go_build import GoError, build_go_binary
+from harness.go_build import GoError, build_go_binary
 
 BENCH_DIR: Final = Path(__file__).parent
 GO_PACKAGES: Final = {

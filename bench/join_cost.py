@@ -17,7 +17,7 @@ from statistics import mean, median
 from typing import Final
 
 from bench.process_usage import read_cpu_usage, read_memory_usage, wait_for_deferred_work
-from tests.harness.free_ports import find_free_port_range
+from harness.free_ports import find_free_port_range
 
 ROUND_SECONDS: Final = 10.0
 _PLAIN_APP: Final = "import asyncio, sys; print(flush=True); sys.stdin.read()"

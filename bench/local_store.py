@@ -29,8 +29,8 @@ from typing import Any, Final
 
 from bench import queue_workers
 from bench.process_usage import list_descendants
-from tests.harness.free_ports import free_port
-from tests.harness.polling import wait_for
+from harness.free_ports import free_port
+from harness.polling import wait_for
 
 LOCAL, MEMBER, REDIS, SQLITE = "embed.local", "plain member", "Redis", "SQLite and flock"
 Results = dict[str, dict[str, list[float]]]

@@ -16,7 +16,7 @@ from typing import Any, Final
 from bench.round_metrics import GENERATOR_CPU_THRESHOLD, METRICS, MetricSpec
 from bench.runner import WorkloadResult
 from bench.stats import MetricSummary
-from tests.harness.result_files import describe_run
+from harness.result_files import describe_run
 
 OVERVIEW_METRICS: Final = ("rate", "p50_ms", "p99_ms", "server_us")
 HIDDEN_METRICS: Final = ("others_busy", "late_p99_ms")

@@ -18,7 +18,7 @@ from bench.round_metrics import METRICS, RoundMetrics, read_space_metrics
 from bench.server_process import MemberProcess, ServerExecutable, ServerUnderTest, TlsMember
 from bench.stats import MetricSummary, ratio, summarize
 from bench.workloads import BenchmarkSettings, FixedRatePutWorkload, UnaryWorkload, Workload
-from tests.harness.go_build import GoError
+from harness.go_build import GoError
 
 ProgressLogger = Callable[[str], None]
 

@@ -17,9 +17,9 @@ from bench.loadgen.grpc_client import PUT, RANGE, GrpcClient, RpcError
 from bench.loadgen.socket_loop import LoadError
 from bench.loadgen.tls_and_auth import PortWithCredentials
 from bench.process_usage import MemoryUsage, list_descendants, read_cpu_usage, read_memory_usage
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.free_ports import free_port
+from harness.certificates import CertificateAuthority
+from harness.free_ports import free_port
+from kvorum._wire.pb import etcdserverpb as pb
 
 START_TIMEOUT_SECONDS: Final = 120.0
 STOP_TIMEOUT_SECONDS: Final = 60.0

@@ -14,8 +14,8 @@ from bench.loadgen.async_grpc_client import AsyncGrpcClient, BidiStream
 from bench.loadgen.grpc_client import RpcError, prefix_range_end
 from bench.loadgen.http2_connection import StreamFailure
 from bench.soak_checks import SoakPassThresholds, SoakStats
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 
 KEY_GROUPS: Final = 16
 VALUE_BYTES: Final = 512

@@ -47,7 +47,7 @@ from bench.round_metrics import (
 )
 from bench.server_process import MemberProcess, ServerUnderTest, probe_with_put
 from bench.stats import percentile
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 LEASE_TTL_SECONDS: Final = 3600
 MIXED_KEYS: Final = 10_000

@@ -15,8 +15,8 @@ from typing import Final
 from fuzz.fixtures.base import FixtureConfig, FixtureManager
 from fuzz.runner import UNLIMITED, Finding, FuzzRunner
 from fuzz.targets import TARGETS
+from harness.etcd37_build import ensure_etcd37
 from kvorum.testing.fork_server_client import ForkServerClient
-from tests.harness.etcd37_build import ensure_etcd37
 
 MAX_SEED: Final = 1_000_000
 

@@ -10,7 +10,7 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from fuzz.message_generator import FieldTree, FieldValue
 from fuzz.replayable_random_source import ReplayableRandomSource
-from kvorum.pb import is_repeated
+from kvorum._wire.pb import is_repeated
 
 UNUSUAL_VALUES: Final = (
     *("null", "true", "[]", "{}", "0", "-1", "1.5", "1e1", "1e999999999", '""', '"7"', '" 7"'),

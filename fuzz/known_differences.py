@@ -90,7 +90,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from kvorum.common import errors
+from kvorum._common import errors
 from tests.integration.member.api.gateway.differential_requests import (
     MALFORMED,
     NormalizedResponse,

@@ -11,8 +11,8 @@ from google.protobuf.message import Message
 
 from fuzz.boundary_values import LIST_LENGTHS, NAMES, NUMBERS
 from fuzz.replayable_random_source import ReplayableRandomSource
-from kvorum.common.key_ranges import get_prefix_range_end
-from kvorum.pb import is_repeated
+from kvorum._common.key_ranges import get_prefix_range_end
+from kvorum._wire.pb import is_repeated
 
 FieldValue: TypeAlias = Union[int, bytes, "FieldTree"]
 FieldTree: TypeAlias = list[tuple[FieldDescriptor, FieldValue]]

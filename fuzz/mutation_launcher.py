@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
 
 BIN_DIR: Final = Path(sys.executable).parent
 _LAUNCH_CODE: Final = "from fuzz.mutation_launcher import run_with_mutation; run_with_mutation()"
@@ -28,7 +28,7 @@ def run_with_mutation() -> None:
     """Inject the mutation named by the first argument, then run the remaining arguments as a
     command."""
     from fuzz.mutations import MUTATIONS
-    from tests.harness.forkserver import load_entry_point
+    from harness.forkserver import load_entry_point
 
     mutation, *sys.argv = sys.argv[1:]
     MUTATIONS[mutation].inject()

@@ -11,20 +11,20 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from kvorum.bolt.errors import BoltError
-from kvorum.bolt.reader import BoltFile
-from kvorum.common.types import MemberID
-from kvorum.http2.core.frames import Http2ConnectionError
-from kvorum.http2.core.hpack import HpackDecoder
-from kvorum.member.api.gateway.jsonpb import END_OF_INPUT, JsonError, fill_message, read_json_value
-from kvorum.member.api.gateway.websocket import WebSocketReader
-from kvorum.member.peer.msgapp_codec import MsgAppDecoder
-from kvorum.member.raft.errors import DecodeError as RaftDecodeError
-from kvorum.member.wal.decoder import Decoder as LogDecoder
-from kvorum.member.wal.decoder import ReadableSegment
-from kvorum.member.wal.errors import WALError
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import lenient_decoder
+from kvorum._common.types import MemberID
+from kvorum._member.api.gateway.jsonpb import END_OF_INPUT, JsonError, fill_message, read_json_value
+from kvorum._member.api.gateway.websocket import WebSocketReader
+from kvorum._member.peer.msgapp_codec import MsgAppDecoder
+from kvorum._member.raft.errors import DecodeError as RaftDecodeError
+from kvorum._member.wal.decoder import Decoder as LogDecoder
+from kvorum._member.wal.decoder import ReadableSegment
+from kvorum._member.wal.errors import WALError
+from kvorum._wire.bolt.errors import BoltError
+from kvorum._wire.bolt.reader import BoltFile
+from kvorum._wire.http2.core.frames import Http2ConnectionError
+from kvorum._wire.http2.core.hpack import HpackDecoder
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import lenient_decoder
 
 MAX_HEADER_BYTES: Final = 16_384
 

@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from fuzz import canary_client
-from kvorum.member.server.event_dispatcher import FAILURE_MESSAGE
-from kvorum.pb import etcdserverpb as pb
+from harness.free_ports import free_port
+from harness.grpc_client import GrpcClient
+from harness.member_process import FAST_ELECTION_FLAGS, MemberProcess
+from kvorum._member.server.event_dispatcher import FAILURE_MESSAGE
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.testing.fork_server_client import ForkedMemberProcess, ForkServerClient
-from tests.harness.free_ports import free_port
-from tests.harness.grpc_client import GrpcClient
-from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberProcess
 
 ETCD_FLAGS: Final = (
     "--bcrypt-cost=4",

@@ -15,8 +15,8 @@ import tempfile
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from kvorum._member.config import ResolvedConfig, load_config
 from kvorum.compiled_modules import is_compiled
-from kvorum.config import ResolvedConfig, load_config
 from kvorum.version import VERSION
 
 BIN_DIR: Final = Path(sys.executable).parent

@@ -1,4 +1,4 @@
-"""Compile ``proto/`` into a descriptor set and type stubs for ``kvorum.pb``.
+"""Compile ``proto/`` into a descriptor set and type stubs for ``kvorum._wire.pb``.
 
 Run ``make generate`` after changing a .proto file. The results are committed, so that neither users
 nor the tests need protoc.
@@ -15,7 +15,7 @@ from grpc_tools import protoc
 
 ROOT = Path(__file__).resolve().parent.parent
 PROTO_DIR = ROOT / "proto"
-OUTPUT_DIR = ROOT / "src" / "kvorum" / "pb"
+OUTPUT_DIR = ROOT / "src" / "kvorum" / "_wire" / "pb"
 IMPORT_PATTERN = re.compile(r"^import (\w+)_pb2 as", re.MULTILINE)
 FROM_IMPORT_PATTERN = re.compile(r"^from (\w+)_pb2 import", re.MULTILINE)
 
@@ -37,9 +37,9 @@ def main() -> int:
             return int(status)
         for stub in sorted(Path(tmp).glob("*_pb2.pyi")):
             name = stub.name.removesuffix("_pb2.pyi")
-            text = IMPORT_PATTERN.sub(r"import kvorum.pb.\1 as", stub.read_text())
+            text = IMPORT_PATTERN.sub(r"import kvorum._wire.pb.\1 as", stub.read_text())
             (OUTPUT_DIR / f"{name}.pyi").write_text(
-                FROM_IMPORT_PATTERN.sub(r"from kvorum.pb.\1 import", text)
+                FROM_IMPORT_PATTERN.sub(r"from kvorum._wire.pb.\1 import", text)
             )
             module = OUTPUT_DIR / f"{name}.py"
             if not module.exists():

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from kvorum.common import errors
-from kvorum.common.types import MemberID
-from kvorum.pb import etcdserverpb as pb
+from kvorum._common import errors
+from kvorum._common.types import MemberID
+from kvorum._wire.pb import etcdserverpb as pb
 from sim import history_proto_conversion
 from sim.grpc_calls import CallResult
 from sim.kv_clients import RpcClient

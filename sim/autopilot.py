@@ -11,9 +11,9 @@ from bisect import bisect_left
 from typing import TYPE_CHECKING, Any, Final
 
 # The server imports this on demand, which would be too late for `sim.patching`.
-import kvorum.member.server.autopilot.executor  # noqa: F401
-from kvorum.member.server.server import Server
-from kvorum.pb import etcdserverpb as pb
+import kvorum._member.server.autopilot.executor  # noqa: F401
+from kvorum._member.server.server import Server
+from kvorum._wire.pb import etcdserverpb as pb
 from sim.scenario import MIN_HISTORY_SECONDS
 from sim.sidecar import SidecarHooks
 

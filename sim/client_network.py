@@ -11,7 +11,7 @@ from sim.grpc_calls import CODE_DEADLINE_EXCEEDED, CODE_UNAVAILABLE, CallResult,
 from sim.scheduler import EventScheduler
 
 if TYPE_CHECKING:
-    from kvorum.http2.server import GrpcMethod
+    from kvorum._wire.http2.server import GrpcMethod
     from sim.process import SimProcess
 
 MEAN_DISCONNECT_DELAY_SECONDS: Final = 0.02

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from kvorum.common.types import MemberID
-from kvorum.member.raft.types import ConfChange
-from kvorum.member.server.consensus.proposer import NullCaller
+from kvorum._common.types import MemberID
+from kvorum._member.raft.types import ConfChange
+from kvorum._member.server.consensus.proposer import NullCaller
 from sim.autopilot import AutopilotChecker
 from sim.client_network import ClientNetwork
 from sim.fake_stdlib import FakeStdlibModules

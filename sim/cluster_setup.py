@@ -6,15 +6,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from kvorum.common.types import MemberID
-from kvorum.member.backend import DB_FILE_NAME, Bucket
-from kvorum.member.backend.bulk_load import write_database
-from kvorum.member.backend.cross_process_reader import open_readonly_view
-from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
-from kvorum.member.membership import ClusterMember, conf_change_codec
-from kvorum.member.snap.bolt_convert import export_view_to_bolt
-from kvorum.pb import authpb
-from kvorum.provisioning.restore import write_initial_wal
+from kvorum._common.types import MemberID
+from kvorum._hosting.provisioning.restore import write_initial_wal
+from kvorum._member.backend import DB_FILE_NAME, Bucket
+from kvorum._member.backend.bulk_load import write_database
+from kvorum._member.backend.cross_process_reader import open_readonly_view
+from kvorum._member.bootstrap.initial_cluster import build_initial_cluster
+from kvorum._member.membership import ClusterMember, conf_change_codec
+from kvorum._member.snap.bolt_convert import export_view_to_bolt
+from kvorum._wire.pb import authpb
 
 if TYPE_CHECKING:
     from sim.cluster import SimCluster

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from enum import Enum
 from typing import Final
 
-from kvorum.common.types import MemberID
+from kvorum._common.types import MemberID
 from sim.scheduler import EventScheduler
 
 REDIAL_INTERVAL_SECONDS: Final = 1.0

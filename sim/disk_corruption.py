@@ -11,12 +11,12 @@ import re
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.common.types import MemberID
-from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME
-from kvorum.member.backend.row_checksums import checksum_matches
-from kvorum.member.membership import ClusterMember, conf_change_codec
-from kvorum.member.mvcc.revision import main_revision
-from kvorum.member.server.repair.peer_client import TIMEOUT_SECONDS
+from kvorum._common.types import MemberID
+from kvorum._member.backend import DB_FILE_NAME, INDEX_FILE_NAME
+from kvorum._member.backend.row_checksums import checksum_matches
+from kvorum._member.membership import ClusterMember, conf_change_codec
+from kvorum._member.mvcc.revision import main_revision
+from kvorum._member.server.repair.peer_client import TIMEOUT_SECONDS
 from sim.disk import SimDirectoryInode, SimFileInode
 from sim.fake_lmdb import FakeLmdbTable
 

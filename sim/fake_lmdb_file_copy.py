@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import lmdb
 
-from kvorum.member.backend.row_checksums import CHECKSUM_BYTES
+from kvorum._member.backend.row_checksums import CHECKSUM_BYTES
 
 if TYPE_CHECKING:
-    from kvorum.member.backend.bucket import Bucket
+    from kvorum._member.backend.bucket import Bucket
 
 IMAGE_MAGIC: Final = b"an image of a simulated database\n"
 
 
 class FakeLmdbFileCopy:
-    """A fake `kvorum.member.backend.raw_file_copy.RawFileCopy` that reads a view of a
+    """A fake `kvorum._member.backend.raw_file_copy.RawFileCopy` that reads a view of a
     simulated database."""
 
     def __init__(self, path: Path, view: Any) -> None:

@@ -7,9 +7,9 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from kvorum.common.types import MemberID
-from kvorum.member.raft.codec import encode_message
-from kvorum.member.raft.types import Message, MsgType
+from kvorum._common.types import MemberID
+from kvorum._member.raft.codec import encode_message
+from kvorum._member.raft.types import Message, MsgType
 from sim.dial_faults import DialFault
 from sim.forged_messages import forge_etcd_read_proposal, forge_invalid_message
 

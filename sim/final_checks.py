@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from kvorum.pb import mvccpb
+from kvorum._wire.pb import mvccpb
 from kvorum.testing.history import Event, KeyValue
 from kvorum.testing.linearizability import SearchLimitExceededError, check
 from kvorum.testing.watch_guarantees import (

@@ -6,10 +6,10 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.types import NO_TERM, Entry, EntryType, Message, MsgType
-from kvorum.member.server.consensus.request_codec import encode_request
-from kvorum.pb.varint import encode_varint
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.types import NO_TERM, Entry, EntryType, Message, MsgType
+from kvorum._member.server.consensus.request_codec import encode_request
+from kvorum._wire.pb.varint import encode_varint
 
 _MAX_TERM: Final = Term((1 << 64) - 1)
 _READ_ONLY_REQUESTS: Final = ("range", "auth_status", "auth_user_list", "auth_role_list")

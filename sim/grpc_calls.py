@@ -9,11 +9,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.common.errors import Code
-from kvorum.common.types import ANONYMOUS
+from kvorum._common.errors import Code
+from kvorum._common.types import ANONYMOUS
 
 if TYPE_CHECKING:
-    from kvorum.http2.server import GrpcMethod
+    from kvorum._wire.http2.server import GrpcMethod
     from sim.client_network import ClientNetwork
     from sim.process import SimProcess
 
@@ -45,8 +45,8 @@ class UnlimitedMemory:
 
 
 class SimServerCall:
-    """The server side of a call. Implements the parts of `kvorum.http2.Call` that the handlers
-    use."""
+    """The server side of a call. Implements the parts of `kvorum._wire.http2.Call` that the
+    handlers use."""
 
     principal = ANONYMOUS
     token = None

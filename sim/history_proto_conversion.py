@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 from kvorum.testing.history import (
     Compare,
     Delete,

@@ -14,16 +14,16 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
-from kvorum.common.types import Index, MemberID
-from kvorum.member.backend import BackendError
-from kvorum.member.raft.types import NO_LIMIT, Entry, EntryType, Message, MsgType, StateType
-from kvorum.member.server.errors import ClusterJoinError, DivergedDatabaseError, StartError
-from kvorum.member.wal.errors import WALError
+from kvorum._common.types import Index, MemberID
+from kvorum._member.backend import BackendError
+from kvorum._member.raft.types import NO_LIMIT, Entry, EntryType, Message, MsgType, StateType
+from kvorum._member.server.errors import ClusterJoinError, DivergedDatabaseError, StartError
+from kvorum._member.wal.errors import WALError
 from sim.process import SimProcess
 
 if TYPE_CHECKING:
-    from kvorum.member.raft.core import Raft
-    from kvorum.member.raft.tracker import MembershipConfig
+    from kvorum._member.raft.core import Raft
+    from kvorum._member.raft.tracker import MembershipConfig
     from sim.cluster import SimCluster
     from sim.member import SimMember
 

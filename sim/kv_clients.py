@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.testing.history import Get, Operation, Request
 from sim import history_proto_conversion
 from sim.grpc_calls import CallResult, SimClientCall

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.testing.history import Operation, Put, Revoke
 from sim import history_proto_conversion
 from sim.grpc_calls import CallResult, SimClientCall

@@ -10,10 +10,10 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from kvorum.common import errors
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import v3electionpb as electionpb
-from kvorum.pb import v3lockpb as lockpb
+from kvorum._common import errors
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import v3electionpb as electionpb
+from kvorum._wire.pb import v3lockpb as lockpb
 from kvorum.testing.history import Delete, DeleteResult, Operation, Put, PutResult
 from kvorum.testing.watch_guarantees import EventsByRevision
 from sim import history_proto_conversion

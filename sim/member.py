@@ -7,20 +7,20 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.common.metrics.definitions import MemberMetricGroups
-from kvorum.common.types import MemberID
-from kvorum.config import ServerConfig, make_config, parse_urls
-from kvorum.http2.server import GrpcMethod
-from kvorum.member.api.rpc.health import HealthService
-from kvorum.member.api.rpc.service_registry import build_method_table
-from kvorum.member.bootstrap.startup import bootstrap
-from kvorum.member.server.errors import (
+from kvorum._common.metrics.definitions import MemberMetricGroups
+from kvorum._common.types import MemberID
+from kvorum._member.api.rpc.health import HealthService
+from kvorum._member.api.rpc.service_registry import build_method_table
+from kvorum._member.bootstrap.startup import bootstrap
+from kvorum._member.config import ServerConfig, make_config, parse_urls
+from kvorum._member.server.errors import (
     LOG_LOSS_ERRORS,
     BadDataDirectoryError,
     UnusableDatabaseError,
 )
-from kvorum.member.server.repair.startup.failed_start import repair_and_open
-from kvorum.member.server.server import Server
+from kvorum._member.server.repair.startup.failed_start import repair_and_open
+from kvorum._member.server.server import Server
+from kvorum._wire.http2.server import GrpcMethod
 from sim.disk import SimDisk
 from sim.fake_stdlib import FakeStdlibModules
 from sim.peer_http import SimHttpClient, SimPeerServer
@@ -30,7 +30,7 @@ from sim.scheduler import EventScheduler, enter_process_context, exit_process_co
 from sim.sidecar import SidecarHooks, SimSidecarLauncher
 
 if TYPE_CHECKING:
-    from kvorum.member.peer.transport_interface import Transport, TransportMemberCallbacks
+    from kvorum._member.peer.transport_interface import Transport, TransportMemberCallbacks
 
 MemberCallback = Callable[["SimMember"], None]
 

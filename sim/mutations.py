@@ -12,27 +12,26 @@ from dataclasses import dataclass
 from itertools import chain, takewhile
 from typing import Any, Final
 
-from kvorum.common import errors
-from kvorum.common.types import Index, LeaseID, Term
-from kvorum.http2.server.http_messages import text_response
-from kvorum.member.api.rpc import lock_queue
-from kvorum.member.backend import Backend, CorruptRecordError, reader
-from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase
-from kvorum.member.backend.observer import NullObserver
-from kvorum.member.backend.reader import BackendReader
-from kvorum.member.bootstrap import restart
-from kvorum.member.ipc.connection import ProcessConnection
-from kvorum.member.lease.lessor import Lessor
-from kvorum.member.mvcc.index import file_manager
-from kvorum.member.mvcc.index.file_manager import IndexFileManager
-from kvorum.member.mvcc.index.layered_index import LayeredIndex
-from kvorum.member.mvcc.store import WriteTxn
-from kvorum.member.mvcc.store_reader import StoreSnapshot
-from kvorum.member.mvcc.watch.hub import WatchHub
-from kvorum.member.mvcc.watch.stream import WatchStream
-from kvorum.member.mvcc.watch.types import WatcherSyncState
-from kvorum.member.peer.peer_status import PeerStatus
-from kvorum.member.raft import (
+from kvorum._common import errors
+from kvorum._common.types import Index, LeaseID, Term
+from kvorum._member.api.rpc import lock_queue
+from kvorum._member.backend import Backend, CorruptRecordError, reader
+from kvorum._member.backend.cross_process_reader import ReadOnlyDatabase
+from kvorum._member.backend.observer import NullObserver
+from kvorum._member.backend.reader import BackendReader
+from kvorum._member.bootstrap import restart
+from kvorum._member.ipc.connection import ProcessConnection
+from kvorum._member.lease.lessor import Lessor
+from kvorum._member.mvcc.index import file_manager
+from kvorum._member.mvcc.index.file_manager import IndexFileManager
+from kvorum._member.mvcc.index.layered_index import LayeredIndex
+from kvorum._member.mvcc.store import WriteTxn
+from kvorum._member.mvcc.store_reader import StoreSnapshot
+from kvorum._member.mvcc.watch.hub import WatchHub
+from kvorum._member.mvcc.watch.stream import WatchStream
+from kvorum._member.mvcc.watch.types import WatcherSyncState
+from kvorum._member.peer.peer_status import PeerStatus
+from kvorum._member.raft import (
     confchange,
     core,
     election,
@@ -42,10 +41,10 @@ from kvorum.member.raft import (
     step,
     tracker,
 )
-from kvorum.member.raft.log import RaftLog
-from kvorum.member.raft.rawnode import RawNode
-from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import (
+from kvorum._member.raft.log import RaftLog
+from kvorum._member.raft.rawnode import RawNode
+from kvorum._member.raft.storage import MemoryStorage
+from kvorum._member.raft.types import (
     NO_LIMIT,
     ConfState,
     Entry,
@@ -54,30 +53,31 @@ from kvorum.member.raft.types import (
     MsgType,
     StateType,
 )
-from kvorum.member.server.apply import meta_bucket
-from kvorum.member.server.apply.applier import Applier
-from kvorum.member.server.apply.state_machine import StateMachine
-from kvorum.member.server.autopilot.agent import AutopilotAgent
-from kvorum.member.server.autopilot.measurements import RevisionAgeTracker
-from kvorum.member.server.consensus import raftnode
-from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
-from kvorum.member.server.consensus.message_filter import RaftMessageValidator
-from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.disk import wal_writer
-from kvorum.member.server.disk.wal_writer import WALWriter
-from kvorum.member.server.event_dispatcher import EventDispatcher
-from kvorum.member.server.kv import txn as txns
-from kvorum.member.server.kv.request_parser import from_message
-from kvorum.member.server.leadership.tracker import LeaderTracker
-from kvorum.member.server.maintenance.lease_expiry import ExpiredLeaseRevoker
-from kvorum.member.server.repair.log_loss import LogLossDetector
-from kvorum.member.server.repair.record_repair import RecordRepairer
-from kvorum.member.server.repair.startup import operator_advice
-from kvorum.member.server.snapshots import sender
-from kvorum.member.wal.encoder import Encoder
-from kvorum.member.wal.reader import ReadResultBuilder
-from kvorum.pb import etcdserverpb as pb
-from kvorum.sidecar.insight.rules import autopilot as autopilot_rules
+from kvorum._member.server.apply import meta_bucket
+from kvorum._member.server.apply.applier import Applier
+from kvorum._member.server.apply.state_machine import StateMachine
+from kvorum._member.server.autopilot.agent import AutopilotAgent
+from kvorum._member.server.autopilot.measurements import RevisionAgeTracker
+from kvorum._member.server.consensus import raftnode
+from kvorum._member.server.consensus.linearizable_reads import LinearizableReadQueue
+from kvorum._member.server.consensus.message_filter import RaftMessageValidator
+from kvorum._member.server.consensus.proposer import Proposer
+from kvorum._member.server.disk import wal_writer
+from kvorum._member.server.disk.wal_writer import WALWriter
+from kvorum._member.server.event_dispatcher import EventDispatcher
+from kvorum._member.server.kv import txn as txns
+from kvorum._member.server.kv.request_parser import from_message
+from kvorum._member.server.leadership.tracker import LeaderTracker
+from kvorum._member.server.maintenance.lease_expiry import ExpiredLeaseRevoker
+from kvorum._member.server.repair.log_loss import LogLossDetector
+from kvorum._member.server.repair.record_repair import RecordRepairer
+from kvorum._member.server.repair.startup import operator_advice
+from kvorum._member.server.snapshots import sender
+from kvorum._member.wal.encoder import Encoder
+from kvorum._member.wal.reader import ReadResultBuilder
+from kvorum._operations.sidecar.insight.rules import autopilot as autopilot_rules
+from kvorum._wire.http2.server.http_messages import text_response
+from kvorum._wire.pb import etcdserverpb as pb
 from sim.fake_stdlib import FakeOs
 from sim.peer_network import SimTransport
 

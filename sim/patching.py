@@ -26,8 +26,8 @@ from unittest.mock import patch
 
 import lmdb
 
-from kvorum.common import step_timer, supervision, thread_pool
-from kvorum.member.backend import (
+from kvorum._common import step_timer, supervision, thread_pool
+from kvorum._member.backend import (
     defrag,
     deleted_file,
     disk_thread,
@@ -38,21 +38,21 @@ from kvorum.member.backend import (
     raw_file_copy,
     readahead,
 )
-from kvorum.member.mvcc import store, store_reader
-from kvorum.member.mvcc.index import disk_index, file_manager, layered_index
-from kvorum.member.server import event_dispatcher
-from kvorum.member.server.apply import applier
-from kvorum.member.server.autopilot import measurements
-from kvorum.member.server.consensus import apply_driver
-from kvorum.member.server.disk import aio_fsync
-from kvorum.member.server.kv import range_requests, txn
-from kvorum.member.server.maintenance import index_flush
-from kvorum.member.server.repair.compare import scrubber
-from kvorum.member.server.repair.startup import file_checks, replace_db
-from kvorum.member.server.responses import chunked_reads
-from kvorum.member.wal import encoder, log
-from kvorum.member.wal.log import WAL
-from kvorum.sidecar import autopilot
+from kvorum._member.mvcc import store, store_reader
+from kvorum._member.mvcc.index import disk_index, file_manager, layered_index
+from kvorum._member.server import event_dispatcher
+from kvorum._member.server.apply import applier
+from kvorum._member.server.autopilot import measurements
+from kvorum._member.server.consensus import apply_driver
+from kvorum._member.server.disk import aio_fsync
+from kvorum._member.server.kv import range_requests, txn
+from kvorum._member.server.maintenance import index_flush
+from kvorum._member.server.repair.compare import scrubber
+from kvorum._member.server.repair.startup import file_checks, replace_db
+from kvorum._member.server.responses import chunked_reads
+from kvorum._member.wal import encoder, log
+from kvorum._member.wal.log import WAL
+from kvorum._operations.sidecar import autopilot
 from sim import fake_lmdb_file_copy as sim_image
 from sim import peer_http as sim_http
 from sim.fake_lmdb import ENTRY_BYTES, FakeLmdbModule
@@ -75,11 +75,11 @@ INDEX_FLUSH_CHANGES: Final = 40
 is behind its database."""
 _UNPATCHED_MODULES: Final = (
     "kvorum.testing",
-    "kvorum.http2",
-    "kvorum.common.log",
-    "kvorum.common.log_sinks",
-    "kvorum.cli.server",
-    "kvorum.daemon",
+    "kvorum._wire.http2",
+    "kvorum._common.log",
+    "kvorum._common.log_sinks",
+    "kvorum._cli.server",
+    "kvorum._hosting.daemon",
 )
 """These modules are not patched. Either simulated members do not use them, or they can safely
 access the real machine."""
@@ -287,7 +287,7 @@ class InlineExecutor:
 
 def _make_disk_thread_class(scheduler: EventScheduler) -> type:
     class FakeDiskThread:
-        """A fake `kvorum.member.backend.disk_thread.DiskThread`."""
+        """A fake `kvorum._member.backend.disk_thread.DiskThread`."""
 
         def __init__(self, name: str, loop: object) -> None:
             process = _get_current_process(scheduler)
@@ -309,7 +309,7 @@ def _make_disk_thread_class(scheduler: EventScheduler) -> type:
 
 def _make_kernel_sync_class(scheduler: EventScheduler, system: FakeStdlibModules) -> type:
     class FakeKernelSync:
-        """A fake `kvorum.member.server.disk.aio_fsync.AioFileSyncer`."""
+        """A fake `kvorum._member.server.disk.aio_fsync.AioFileSyncer`."""
 
         def __init__(self) -> None:
             process = _get_current_process(scheduler)

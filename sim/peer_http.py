@@ -10,20 +10,20 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.common.types import MemberID
-from kvorum.http2.server.http_messages import (
+from kvorum._common.types import MemberID
+from kvorum._member.backend.raw_file_copy import RAW_COPY_FORMAT
+from kvorum._member.peer.handshake import CLUSTER_ID_HEADER, DB_FORMAT_HEADER
+from kvorum._member.peer.http_client import HttpClient, HttpClientResponse
+from kvorum._member.raft.codec import decode_snapshot
+from kvorum._member.raft.types import Snapshot
+from kvorum._member.server.repair.serve_db import DATABASE_PATH, LENGTH_BYTES
+from kvorum._member.server.repair.startup.replace_db import DatabaseUnavailableError
+from kvorum._wire.http2.server.http_messages import (
     HttpHandler,
     HttpRequest,
     HttpResponse,
     split_request_target,
 )
-from kvorum.member.backend.raw_file_copy import RAW_COPY_FORMAT
-from kvorum.member.peer.handshake import CLUSTER_ID_HEADER, DB_FORMAT_HEADER
-from kvorum.member.peer.http_client import HttpClient, HttpClientResponse
-from kvorum.member.raft.codec import decode_snapshot
-from kvorum.member.raft.types import Snapshot
-from kvorum.member.server.repair.serve_db import DATABASE_PATH, LENGTH_BYTES
-from kvorum.member.server.repair.startup.replace_db import DatabaseUnavailableError
 from sim.dial_faults import SLOW_DNS_SECONDS, DialFault
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ _NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 class SimHttpClient(HttpClient):
-    """Implements the parts of `kvorum.member.peer.http_client.HttpClient` that members use."""
+    """Implements the parts of `kvorum._member.peer.http_client.HttpClient` that members use."""
 
     def __init__(self, network: PeerNetwork, process: SimProcess) -> None:
         self._network = network
@@ -156,7 +156,7 @@ class BufferedResponseWriter:
 
 
 async def download_database(http: SimHttpClient, url: str, cluster: str, target: Path) -> Snapshot:
-    """Simulate `kvorum.member.server.repair.startup.replace_db._download_database`."""
+    """Simulate `kvorum._member.server.repair.startup.replace_db._download_database`."""
     headers = {CLUSTER_ID_HEADER: cluster, DB_FORMAT_HEADER: RAW_COPY_FORMAT}
     reply = await http.request("GET", url, DATABASE_PATH, headers=headers, timeout=5.0)
     if reply.status != 200 or not reply.body:

@@ -12,20 +12,20 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from kvorum.common.log import get_logger
-from kvorum.common.metrics.definitions import PeerMetrics
-from kvorum.common.types import MemberID
-from kvorum.member.backend import BackendError
-from kvorum.member.peer.peer_status import PeerStatus
-from kvorum.member.peer.transport_interface import (
+from kvorum._common.log import get_logger
+from kvorum._common.metrics.definitions import PeerMetrics
+from kvorum._common.types import MemberID
+from kvorum._member.backend import BackendError
+from kvorum._member.peer.peer_status import PeerStatus
+from kvorum._member.peer.transport_interface import (
     OutgoingSnapshot,
     SenderRemovedError,
     TransportMemberCallbacks,
     WrongRecipientError,
 )
-from kvorum.member.raft.codec import decode_message, encode_message
-from kvorum.member.raft.types import Message, MsgType
-from kvorum.member.snap.errors import SnapError
+from kvorum._member.raft.codec import decode_message, encode_message
+from kvorum._member.raft.types import Message, MsgType
+from kvorum._member.snap.errors import SnapError
 from sim.dial_faults import DialFault, Firewall
 from sim.scheduler import EventScheduler
 
@@ -232,7 +232,7 @@ class PeerNetwork:
 
 
 class SimTransport:
-    """Implements `kvorum.member.peer.transport_interface.Transport` for one simulated process."""
+    """Implements `kvorum._member.peer.transport_interface.Transport` for one simulated process."""
 
     def __init__(
         self,

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final, Literal
 
-from kvorum.common import errors
-from kvorum.pb import etcdserverpb as pb
+from kvorum._common import errors
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.testing.history import Compare, Delete, Get, Operation, Put, Request, Txn
 from kvorum.testing.watch_guarantees import Response, Watch
 from sim import history_proto_conversion

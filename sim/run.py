@@ -15,10 +15,10 @@ from functools import partial
 from typing import Any, Final, Protocol
 from zlib import crc32
 
-from kvorum.common.log import get_log_core
-from kvorum.member.mvcc.integrity_checks import check_store_integrity, iter_corrupt_revisions
-from kvorum.member.server.snapshots.snapshotter import Snapshotter
-from kvorum.pb import etcdserverpb as pb
+from kvorum._common.log import get_log_core
+from kvorum._member.mvcc.integrity_checks import check_store_integrity, iter_corrupt_revisions
+from kvorum._member.server.snapshots.snapshotter import Snapshotter
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.testing.watch_guarantees import Watch
 from sim import final_checks, history_proto_conversion
 from sim.admin_clients import LeaderTransferClient, MembershipChangeClient

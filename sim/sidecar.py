@@ -13,15 +13,15 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from kvorum.common.errors import Code, EtcdError
-from kvorum.member.ipc import to_server, to_sidecar
-from kvorum.member.ipc.connection import ProcessConnection
-from kvorum.member.ipc.sidecar_messages import ServerActivityReport, decode_activity_report
-from kvorum.member.mvcc.index.key_index import live_revisions
-from kvorum.member.mvcc.store_reader import StoreReader
-from kvorum.member.server.server import Server
-from kvorum.sidecar.autopilot import Autopilot
-from kvorum.sidecar.member_db_reader import MemberDatabaseReader
+from kvorum._common.errors import Code, EtcdError
+from kvorum._member.ipc import to_server, to_sidecar
+from kvorum._member.ipc.connection import ProcessConnection
+from kvorum._member.ipc.sidecar_messages import ServerActivityReport, decode_activity_report
+from kvorum._member.mvcc.index.key_index import live_revisions
+from kvorum._member.mvcc.store_reader import StoreReader
+from kvorum._member.server.server import Server
+from kvorum._operations.sidecar.autopilot import Autopilot
+from kvorum._operations.sidecar.member_db_reader import MemberDatabaseReader
 
 if TYPE_CHECKING:
     from random import Random

@@ -1,5 +1,5 @@
 """Fixtures shared by all tests. The pytest options and hooks are in
-`tests.harness.pytest_plugin`."""
+`harness.pytest_plugin`."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.etcd37_build import ensure_etcd37, ensure_etcd37_binaries, is_etcd37_built
-from tests.harness.member_process import MemberFactory
-from tests.harness.network_namespaces import NamespaceNetwork, get_netns_skip_reason
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.random_seeds import get_session_seed
-from tests.harness.s3_server import s3_bucket  # noqa: F401 - a fixture
-from tests.harness.server_binaries import EtcdBinaries, find_etcd_binaries, find_kvorum_binary
-from tests.harness.tls_proxy import WITH_TLS, force_client_tls
+from harness.etcd37_build import ensure_etcd37, ensure_etcd37_binaries, is_etcd37_built
+from harness.member_process import MemberFactory
+from harness.network_namespaces import NamespaceNetwork, get_netns_skip_reason
+from harness.prerequisites import require_prerequisite
+from harness.random_seeds import get_session_seed
+from harness.s3_server import s3_bucket  # noqa: F401 - a fixture
+from harness.server_binaries import EtcdBinaries, find_etcd_binaries, find_kvorum_binary
+from harness.tls_proxy import WITH_TLS, force_client_tls
 
 
 @pytest.fixture(scope="session", autouse=WITH_TLS)
@@ -30,7 +30,7 @@ def _tls_everywhere(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 def _reset_logging() -> Iterator[None]:
     """Reset logging after each test, because in-process commands change the log format."""
     yield
-    if log := sys.modules.get("kvorum.common.log"):
+    if log := sys.modules.get("kvorum._common.log"):
         log.configure_logging()
 
 

@@ -8,10 +8,10 @@ on:
       - proto/**
       - src/kvorum/client/**
       - src/kvorum/recipes/**
-      - src/kvorum/http2/**
-      - src/kvorum/net/**
-      - src/kvorum/member/api/**
-      - tests/conformance/**
+      - src/kvorum/_wire/http2/**
+      - src/kvorum/_wire/net/**
+      - src/kvorum/_member/api/**
+      - tests/suites/conformance/**
       - tests/integration/client/**
       - tests/integration/recipes/**
   pull_request:

@@ -111,7 +111,7 @@ jobs:
           - name: differential
             command: make etcd37 test ARGS="--long tests/interop/differential"
           - name: archive
-            command: make test ARGS="--long tests/integration/backup/test_random_archive.py"
+            command: make test ARGS="--long tests/integration/operations/backup/test_random_archive.py"
           - name: chaos
             needs-root: true
             command: sudo -E env "PATH=$PATH" make etcd37 chaos

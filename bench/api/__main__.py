@@ -21,8 +21,8 @@ from bench.api.features import GROUPS, Feature
 from bench.local_store import REDIS, run_server
 from bench.process_usage import read_cpu_usage, wait_until_idle
 from bench.run_series import append_run, collect_context
-from tests.harness.etcd37_build import ensure_etcd37
-from tests.harness.member_process import MemberFactory
+from harness.etcd37_build import ensure_etcd37
+from harness.member_process import MemberFactory
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 _GROUPS_WITH_MEAN: Final = ("headline", "paced")

@@ -20,7 +20,7 @@ from bench.loadgen.grpc_client import LEASE_GRANT, LEASE_KEEPALIVE, PUT, RpcErro
 from bench.loadgen.socket_loop import LoadError
 from bench.round_metrics import RoundMetrics
 from bench.stats import percentile
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 PUT_RATE: Final = 100
 PUT_BYTES: Final = 1_000

@@ -12,7 +12,7 @@ from typing import Final
 
 from bench.loadgen.async_grpc_client import AsyncGrpcClient
 from bench.loadgen.grpc_client import MAX_TXN_OPS, TXN, RpcError
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 PREFIX: Final = b"objects/"
 GROUPS: Final = 20

@@ -22,8 +22,8 @@ from bench.loadgen.http2_connection import BufferingResponseSink
 from bench.loadgen.http2_frames import GRPC_PREFIX
 from bench.loadgen.socket_loop import LoadError
 from bench.round_metrics import RoundMetrics
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest
-from kvorum.pb import etcdserverpb as pb
+from kvorum._member.server.repair.datadir_manifest import DataDirManifest
+from kvorum._wire.pb import etcdserverpb as pb
 
 HASH_KV: Final = "/etcdserverpb.Maintenance/HashKV"
 PUTS_AFTER_FILL: Final = 20_000

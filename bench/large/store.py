@@ -27,7 +27,7 @@ from bench.large.machine import Cgroups
 from bench.loadgen.grpc_client import RANGE, RpcError, prefix_range_end
 from bench.loadgen.socket_loop import LoadError
 from bench.server_process import MemberProcess, ServerExecutable
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 MEMBER_PROMOTE: Final = "/etcdserverpb.Cluster/MemberPromote"
 TIMEOUT_SECONDS: Final = 3 * 3600.0

@@ -12,7 +12,7 @@ from bench.loadgen.http2_connection import BufferingResponseSink, StreamFailure
 from bench.loadgen.http2_frames import build_request_headers, encode_stateless_headers
 from bench.loadgen.socket_loop import EpollLoop, Http2SocketChannel, LoadError
 from bench.loadgen.tls_and_auth import get_auth_token
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 MessageType = TypeVar("MessageType", bound=Message)
 

@@ -14,7 +14,7 @@ from typing import Final, Protocol
 from bench.loadgen import grpc_client
 from bench.loadgen.http2_frames import RequestHeaderBlocks, build_request_template
 from bench.loadgen.socket_loop import LoadError
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 BULK_PUTS_PER_TXN: Final = 50
 """The number of 256-byte puts per transaction, chosen so that the transaction fits in a 16,384-byte

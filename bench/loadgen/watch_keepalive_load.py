@@ -33,7 +33,7 @@ from bench.loadgen.socket_loop import (
     ResponseWatchdog,
     format_failures,
 )
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 EVENT_MARKER: Final = b"\xf0event\xf1"
 _EVENT_PATTERN: Final = re.compile(re.escape(EVENT_MARKER) + rb"(\d{%d})" % KEY_DIGITS)

@@ -9,28 +9,28 @@ from pathlib import Path
 from typing import Any
 
 from fuzz.mutations.registry import patch_attribute, patch_everywhere, register_mutation
-from kvorum.backup import compression_encryption, signing
-from kvorum.cli.server import proxy_commands
-from kvorum.common import current_process, redact, stdio, worker_processes
-from kvorum.common.errors import EtcdError
-from kvorum.config import ServerConfig
-from kvorum.embed import member
-from kvorum.http2.server import memory_budget
-from kvorum.http2.server.call_memory import CallMemory
-from kvorum.http2.server.http1 import Http1Connection
-from kvorum.member.api.origin_checks import SameOriginChecker
-from kvorum.member.api.rpc import kv, unary
-from kvorum.member.mvcc.index.database_index_pairing import DatabaseIndexPairing
-from kvorum.member.mvcc.index.index_subprocess import SubprocessIndexWriter
-from kvorum.member.mvcc.watch.hub import WatchHub
-from kvorum.member.mvcc.watch.stream import WatchStream
-from kvorum.member.server.repair import serve_db
-from kvorum.member.server.repair.startup import file_checks
-from kvorum.member.server.task_manager import TaskManager
-from kvorum.provisioning import join_approval, join_crypto
-from kvorum.proxy import grpc_service as proxy
-from kvorum.proxy import incremental_rewriter
-from kvorum.sidecar.insight import field_visibility
+from kvorum._cli.server import proxy_commands
+from kvorum._common import current_process, redact, stdio, worker_processes
+from kvorum._common.errors import EtcdError
+from kvorum._hosting.assembly import member
+from kvorum._hosting.provisioning import join_approval, join_crypto
+from kvorum._member.api.origin_checks import SameOriginChecker
+from kvorum._member.api.rpc import kv, unary
+from kvorum._member.config import ServerConfig
+from kvorum._member.mvcc.index.database_index_pairing import DatabaseIndexPairing
+from kvorum._member.mvcc.index.index_subprocess import SubprocessIndexWriter
+from kvorum._member.mvcc.watch.hub import WatchHub
+from kvorum._member.mvcc.watch.stream import WatchStream
+from kvorum._member.server.repair import serve_db
+from kvorum._member.server.repair.startup import file_checks
+from kvorum._member.server.task_manager import TaskManager
+from kvorum._operations.backup import compression_encryption, signing
+from kvorum._operations.proxy import grpc_service as proxy
+from kvorum._operations.proxy import incremental_rewriter
+from kvorum._operations.sidecar.insight import field_visibility
+from kvorum._wire.http2.server import memory_budget
+from kvorum._wire.http2.server.call_memory import CallMemory
+from kvorum._wire.http2.server.http1 import Http1Connection
 
 
 @register_mutation("any-index", target="files", seed=48)

@@ -7,14 +7,14 @@ from collections.abc import Callable
 from typing import Any
 
 from fuzz.mutations.registry import patch_attribute, register_mutation
-from kvorum.member.api.gateway import incremental_decode, responses
-from kvorum.member.api.gateway.websocket import WebSocketReader
-from kvorum.member.mvcc.store import Store
-from kvorum.member.server.apply.state_machine import StateMachine
-from kvorum.member.server.authn.password_hashing import PasswordHasher
-from kvorum.member.server.consensus import proposer
-from kvorum.member.server.consensus.message_filter import RaftMessageValidator
-from kvorum.member.server.kv import txn
+from kvorum._member.api.gateway import incremental_decode, responses
+from kvorum._member.api.gateway.websocket import WebSocketReader
+from kvorum._member.mvcc.store import Store
+from kvorum._member.server.apply.state_machine import StateMachine
+from kvorum._member.server.authn.password_hashing import PasswordHasher
+from kvorum._member.server.consensus import proposer
+from kvorum._member.server.consensus.message_filter import RaftMessageValidator
+from kvorum._member.server.kv import txn
 
 
 @register_mutation("json-decode-crash", target="json")

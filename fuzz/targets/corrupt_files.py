@@ -18,13 +18,13 @@ from fuzz.fixtures.stopped_member_files import (
 from fuzz.fuzz_case import FuzzCase
 from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.targets.member_shutdown import generate_shutdown_case
-from kvorum.backup.object_names import (
+from kvorum._operations.backup.object_names import (
     SIGNATURE_LENGTH,
     SIGNER_LENGTH,
     generate_timeline_name,
     parse_object_name,
 )
-from kvorum.backup.signing import encode_digest
+from kvorum._operations.backup.signing import encode_digest
 
 BACKUP_FILE: Final = "backup"
 DATABASE_FILE: Final = "data/member/snap/kvorum.mdb"

@@ -9,7 +9,7 @@ from fuzz.fuzz_case import FuzzCase
 from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.targets.cross_origin import generate_cross_origin_case
 from fuzz.targets.http1_case import ClientCloseMode, Http1Case
-from kvorum.member.api.method_table import METHODS
+from kvorum._member.api.method_table import METHODS
 
 PATHS: Final = (
     *("/", "/health", "/version", "/readyz", "/livez", "/v3", "/v3/", "/v3beta/kv/range"),

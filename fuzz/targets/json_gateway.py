@@ -7,7 +7,7 @@ from fuzz.fixtures.etcd_kvorum_pair import KvorumEtcdPairFixture
 from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.targets.http1_case import IDLE_TIMEOUT_SECONDS, RESPONSE_TIMEOUT_SECONDS, Http1Case
 from fuzz.targets.rpc_selection import pick_rpc
-from kvorum.member.api.method_table import MethodSpec, StreamingKind
+from kvorum._member.api.method_table import MethodSpec, StreamingKind
 
 
 class JsonGatewayTarget:

@@ -15,7 +15,7 @@ from typing import Any, Final
 from fuzz.fixtures.data_dir_cache import PUTS_PER_TXN, build_put_txns
 from fuzz.fixtures.stopped_member_files import DataDirFixture
 from fuzz.replayable_random_source import ReplayableRandomSource
-from tests.harness.grpc_client import GrpcClient
+from harness.grpc_client import GrpcClient
 
 TXN: Final = "/etcdserverpb.KV/Txn"
 KEY_COUNTS: Final = (0, 1_000, 45_000)

@@ -14,8 +14,8 @@ from fuzz.fixtures.etcd_kvorum_pair import KvorumEtcdPairFixture
 from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.server_processes import Server
 from fuzz.targets.http1_case import Http1Case
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import leasepb, raftpb
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import leasepb, raftpb
 
 MEMBER_ADD: Final = "/etcdserverpb.Cluster/MemberAdd"
 PATHS: Final = (

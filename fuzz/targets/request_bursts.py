@@ -14,7 +14,7 @@ from fuzz.server_processes import Server
 from fuzz.targets.grpc import GrpcCase
 from fuzz.targets.json_gateway import generate_gateway_request
 from fuzz.targets.rpc_selection import pick_expensive_rpc
-from kvorum.member.api.method_table import StreamingKind
+from kvorum._member.api.method_table import StreamingKind
 from tests.e2e.auth.request_generator import USERS
 
 MAX_BURST_BYTES: Final = 48 << 20

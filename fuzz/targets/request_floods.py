@@ -37,13 +37,13 @@ from fuzz.bytes_literal import format_bytes_literal
 from fuzz.fixtures.flooded_member import MemberFloodFixture, ProxyFloodFixture
 from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.targets.rpc_selection import pick_expensive_rpc
-from kvorum.common.key_ranges import get_prefix_range_end
-from kvorum.member.api.method_table import METHODS, StreamingKind
-from kvorum.member.backend.raw_file_copy import RAW_COPY_FORMAT
-from kvorum.member.peer.handshake import DB_FORMAT_HEADER
-from kvorum.member.peer.http_handler import MAX_NON_RAFT_BODY_BYTES
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.wire_encoding import encode_delimited
+from kvorum._common.key_ranges import get_prefix_range_end
+from kvorum._member.api.method_table import METHODS, StreamingKind
+from kvorum._member.backend.raw_file_copy import RAW_COPY_FORMAT
+from kvorum._member.peer.handshake import DB_FORMAT_HEADER
+from kvorum._member.peer.http_handler import MAX_NON_RAFT_BODY_BYTES
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb.wire_encoding import encode_delimited
 
 CONNECTION_COUNTS: Final = (1, 3, 30, 300)
 REPEAT_COUNTS: Final = (1, 30, 1_000, 200_000)

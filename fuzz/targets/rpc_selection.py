@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from fuzz.replayable_random_source import ReplayableRandomSource
-from kvorum.member.api.method_table import METHODS, MethodSpec
+from kvorum._member.api.method_table import METHODS, MethodSpec
 
 EXCLUDED_METHODS: Final = frozenset(
     (

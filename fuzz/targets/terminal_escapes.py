@@ -16,8 +16,8 @@ from fuzz.fuzz_case import FuzzCase, Violation
 from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.server_processes import KvorumServer
 from fuzz.targets.grpc import GrpcCase
-from kvorum.member.api.method_table import METHODS
-from tests.harness.forkserver import run_cli_tool
+from harness.forkserver import run_cli_tool
+from kvorum._member.api.method_table import METHODS
 
 WRITE_RPCS: Final = tuple(
     METHODS[f"/etcdserverpb.{name}"]

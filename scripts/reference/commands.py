@@ -6,13 +6,13 @@ from argparse import ArgumentParser
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from kvorum.cli.ctl.command_definitions import ROOT_COMMAND as KVORUMCTL
-from kvorum.cli.framework.argparser import Command, Flag
-from kvorum.cli.framework.helptext import format_flag_default, format_flag_label
-from kvorum.cli.server.proxy_commands import build_root_command
-from kvorum.cli.server.systemd_install import build_service_parser
-from kvorum.cli.up.flags import build_parser as build_up_parser
-from kvorum.cli.utl.main import ROOT_COMMAND as KVORUMUTL
+from kvorum._cli.ctl.command_definitions import ROOT_COMMAND as KVORUMCTL
+from kvorum._cli.framework.argparser import Command, Flag
+from kvorum._cli.framework.helptext import format_flag_default, format_flag_label
+from kvorum._cli.server.proxy_commands import build_root_command
+from kvorum._cli.server.systemd_install import build_service_parser
+from kvorum._cli.up.flags import build_parser as build_up_parser
+from kvorum._cli.utl.main import ROOT_COMMAND as KVORUMUTL
 from scripts.reference.common import format_list, to_markdown
 
 BACKUP_FLAG_NAMES: Final = ("cluster-id", "identity", "secret-file", "signed-by", "unsigned")

@@ -6,9 +6,9 @@ import re
 from collections.abc import Iterator
 from importlib import import_module
 
+from kvorum._common.errors import EtcdError
+from kvorum._wire.http2.core.grpc_headers import RpcError
 from kvorum.client import errors
-from kvorum.common.errors import EtcdError
-from kvorum.http2.core.grpc_headers import RpcError
 from scripts.reference.common import SOURCE_DIR, format_list, to_markdown
 
 

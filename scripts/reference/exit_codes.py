@@ -10,9 +10,9 @@ from typing import Final
 from scripts.reference.common import SOURCE_DIR, format_table, to_markdown
 
 PROGRAMS: Final = {
-    "common": "kvorum",
-    "cli/framework": "kvorumctl and kvorumutl",
-    "cli/ctl/doctor": "kvorumctl doctor",
+    "_common": "kvorum",
+    "_cli/framework": "kvorumctl and kvorumutl",
+    "_cli/ctl/doctor": "kvorumctl doctor",
 }
 """The heading for each package that defines exit codes."""
 CONSTANT_PATTERN: Final = re.compile(r'\nEXIT_\w+: Final = (\d+)\n"""(.*?)"""', re.DOTALL)

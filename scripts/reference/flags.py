@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from itertools import groupby
 from typing import Final
 
-from kvorum.config import value_types
-from kvorum.config.feature_gates import FEATURE_GATES
-from kvorum.config.flag_parser import IGNORED_FLAGS
-from kvorum.config.server_config import all_settings, get_settings_by_flag
-from kvorum.config.setting_spec import SettingSpec
+from kvorum._member.config import value_types
+from kvorum._member.config.feature_gates import FEATURE_GATES
+from kvorum._member.config.flag_parser import IGNORED_FLAGS
+from kvorum._member.config.server_config import all_settings, get_settings_by_flag
+from kvorum._member.config.setting_spec import SettingSpec
 from scripts.reference.common import format_list, to_markdown
 
 LIST_TYPES: Final = (

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from kvorum.common.metrics.definitions import AutopilotMetrics, BackupMetrics, MemberMetricGroups
-from kvorum.common.metrics.types import MetricFamily
-from kvorum.member.api.http.prometheus_exposition import MetricsHandler
-from kvorum.member.api.http.queue_metrics import QueueMetrics
+from kvorum._common.metrics.definitions import AutopilotMetrics, BackupMetrics, MemberMetricGroups
+from kvorum._common.metrics.types import MetricFamily
+from kvorum._member.api.http.prometheus_exposition import MetricsHandler
+from kvorum._member.api.http.queue_metrics import QueueMetrics
 from scripts.reference.common import format_list, to_markdown
 
 SECTIONS: Final = {

@@ -14,7 +14,7 @@ from typing import Final
 from gen_gateway_types import OUTPUT_PATH, generate_declarations
 from npm_packages import SCRIPT_DIR, NpmInstallError, build_node_env, install_npm_packages
 
-VENDOR_DIR: Final = SCRIPT_DIR.parents[1] / "src" / "kvorum" / "sidecar" / "ui" / "vendor"
+VENDOR_DIR: Final = SCRIPT_DIR.parents[1] / "src/kvorum/_operations/sidecar/ui/vendor"
 UPSTREAM_DIRS: Final = {
     "diff/array.js": "diff/libesm",
     "diff/base.js": "diff/libesm",

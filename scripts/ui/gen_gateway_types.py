@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.member.api.method_table import METHODS, StreamingKind
-from kvorum.pb import is_repeated
+from kvorum._member.api.method_table import METHODS, StreamingKind
+from kvorum._wire.pb import is_repeated
 
 OUTPUT_PATH: Final = Path(__file__).parent / "gateway.d.ts"
 

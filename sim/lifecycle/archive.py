@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from kvorum.backup import lineage
-from kvorum.backup.lineage import Ancestor, ArchivedCluster, Choice, Lineage
-from kvorum.provisioning.archive_restore import RestorePlan
-from kvorum.provisioning.errors import SetupError
+from kvorum._hosting.provisioning.archive_restore import RestorePlan
+from kvorum._hosting.provisioning.errors import SetupError
+from kvorum._operations.backup import lineage
+from kvorum._operations.backup.lineage import Ancestor, ArchivedCluster, Choice, Lineage
 from sim.lifecycle.world import Log, MemberData, World
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
-from kvorum.autocluster import (
+from kvorum._hosting.autocluster import (
     bootstrap_protocol,
     diagnosis,
     founding,
@@ -16,18 +16,22 @@ from kvorum.autocluster import (
     membership_policy,
     standby,
 )
-from kvorum.autocluster.bootstrap_protocol import (
+from kvorum._hosting.autocluster.bootstrap_protocol import (
     BootstrapProposal,
     NodeStatusMessage,
     PeerStatuses,
     _find_remaining_data,
 )
-from kvorum.autocluster.founding import _restore
-from kvorum.autocluster.inspection import JoinInspection
-from kvorum.autocluster.local_node import LocalNode
-from kvorum.autocluster.membership_policy import LearnerProgress, MemberHealth, MembershipChange
-from kvorum.autocluster.node_addresses import ResolvedAddress
-from kvorum.backup import lineage
+from kvorum._hosting.autocluster.founding import _restore
+from kvorum._hosting.autocluster.inspection import JoinInspection
+from kvorum._hosting.autocluster.local_node import LocalNode
+from kvorum._hosting.autocluster.membership_policy import (
+    LearnerProgress,
+    MemberHealth,
+    MembershipChange,
+)
+from kvorum._hosting.autocluster.node_addresses import ResolvedAddress
+from kvorum._operations.backup import lineage
 from sim.lifecycle.run import Report, run_seed
 
 MAX_SEEDS: Final = 20_000

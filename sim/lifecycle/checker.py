@@ -11,7 +11,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from kvorum.autocluster.bootstrap_protocol import (
+from kvorum._hosting.autocluster.bootstrap_protocol import (
     PersistentNodeState,
     get_directory_id,
     is_successor,

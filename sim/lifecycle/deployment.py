@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from kvorum.autocluster.__main__ import run_node
-from kvorum.autocluster.local_node import LocalNode
-from kvorum.daemon.attached_app_processes import AttachedAppProcesses, run_and_report_errors
-from kvorum.embed.app.ipc import HANDOVER_SECONDS, JoinOptions
-from kvorum.provisioning.errors import SetupError
+from kvorum._hosting.attachment.ipc import HANDOVER_SECONDS, JoinOptions
+from kvorum._hosting.autocluster.__main__ import run_node
+from kvorum._hosting.autocluster.local_node import LocalNode
+from kvorum._hosting.daemon.attached_app_processes import (
+    AttachedAppProcesses,
+    run_and_report_errors,
+)
+from kvorum._hosting.provisioning.errors import SetupError
 from sim.lifecycle.node_files import Application
 from sim.lifecycle.node_io import SimulatedIO
 from sim.lifecycle.recovery import Recovery

@@ -8,15 +8,15 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Final, NoReturn
 
-from kvorum.autocluster.membership_policy import MembershipChange
-from kvorum.autocluster.node_addresses import peer_url_for
-from kvorum.autocluster.node_directory import NodeDirectory
-from kvorum.autocluster.node_io import MemberIDs, NodeClient
+from kvorum._common import errors
+from kvorum._common.types import MemberID
+from kvorum._hosting.autocluster.membership_policy import MembershipChange
+from kvorum._hosting.autocluster.node_addresses import peer_url_for
+from kvorum._hosting.autocluster.node_directory import NodeDirectory
+from kvorum._hosting.autocluster.node_io import MemberIDs, NodeClient
+from kvorum._member.membership import ClusterMember, reconfig_checks
 from kvorum.client.errors import InvalidRequest, Unavailable
 from kvorum.client.results import Member
-from kvorum.common import errors
-from kvorum.common.types import MemberID
-from kvorum.member.membership import ClusterMember, reconfig_checks
 from sim.lifecycle.archive import Archive
 from sim.lifecycle.checker import Checker
 from sim.lifecycle.world import Log, MemberData, Process, World

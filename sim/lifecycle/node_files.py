@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from kvorum.autocluster.bootstrap_protocol import PersistentNodeState
-from kvorum.autocluster.identity import KnownCluster
-from kvorum.autocluster.node_directory import NodeDirectory
-from kvorum.daemon.attached_app_processes import AttachedAppProcesses
-from kvorum.embed.app import reports
-from kvorum.embed.app.ipc import JoinOptions
-from kvorum.provisioning.recovery_files import RecoveryFiles
+from kvorum._hosting.attachment import reports
+from kvorum._hosting.attachment.ipc import JoinOptions
+from kvorum._hosting.autocluster.bootstrap_protocol import PersistentNodeState
+from kvorum._hosting.autocluster.identity import KnownCluster
+from kvorum._hosting.autocluster.node_directory import NodeDirectory
+from kvorum._hosting.daemon.attached_app_processes import AttachedAppProcesses
+from kvorum._hosting.provisioning.recovery_files import RecoveryFiles
 from sim.lifecycle.checker import Checker
 from sim.lifecycle.world import Volume, World
 

@@ -6,19 +6,23 @@ from collections.abc import Callable, Mapping, Sequence
 from threading import Event
 from typing import NoReturn
 
-from kvorum.autocluster.bootstrap_protocol import OTHER_SECRET, NodeStatusMessage, PeerStatuses
-from kvorum.autocluster.node_addresses import ResolvedAddress
-from kvorum.autocluster.node_directory import NodeDirectory
-from kvorum.autocluster.node_io import NodeClient, NodeIO
-from kvorum.embed.app.ipc import JoinOptions
-from kvorum.embed.peer_locator import Locate
-from kvorum.member.bootstrap.initial_cluster import InitialCluster, build_initial_cluster
-from kvorum.member.membership import ClusterMember
-from kvorum.member.server.errors import MemberRemovedError
-from kvorum.net.urls import URL
-from kvorum.provisioning.admin_access import AdminConnectionSettings
-from kvorum.provisioning.archive_restore import RestorePlan
-from kvorum.provisioning.errors import SetupError
+from kvorum._hosting.assembly.peer_locator import Locate
+from kvorum._hosting.attachment.ipc import JoinOptions
+from kvorum._hosting.autocluster.bootstrap_protocol import (
+    OTHER_SECRET,
+    NodeStatusMessage,
+    PeerStatuses,
+)
+from kvorum._hosting.autocluster.node_addresses import ResolvedAddress
+from kvorum._hosting.autocluster.node_directory import NodeDirectory
+from kvorum._hosting.autocluster.node_io import NodeClient, NodeIO
+from kvorum._hosting.provisioning.admin_access import AdminConnectionSettings
+from kvorum._hosting.provisioning.archive_restore import RestorePlan
+from kvorum._hosting.provisioning.errors import SetupError
+from kvorum._member.bootstrap.initial_cluster import InitialCluster, build_initial_cluster
+from kvorum._member.membership import ClusterMember
+from kvorum._member.server.errors import MemberRemovedError
+from kvorum._wire.net.urls import URL
 from sim.lifecycle.archive import Archive
 from sim.lifecycle.checker import Checker
 from sim.lifecycle.members import TICK_SECONDS, Client, Members, RunningMember

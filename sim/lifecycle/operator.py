@@ -6,8 +6,8 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.autocluster.bootstrap_protocol import get_directory_id
-from kvorum.autocluster.identity import STALE_DNS_SECONDS
+from kvorum._hosting.autocluster.bootstrap_protocol import get_directory_id
+from kvorum._hosting.autocluster.identity import STALE_DNS_SECONDS
 from sim.lifecycle.archive import Archive
 from sim.lifecycle.checker import Checker
 from sim.lifecycle.deployment import Deployment

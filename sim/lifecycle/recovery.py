@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from kvorum.autocluster.bootstrap_protocol import RECOVERY_ID_BYTES
-from kvorum.autocluster.inspection import JoinInspection
-from kvorum.backup.lineage import Ancestor
-from kvorum.cli.ctl import recover
-from kvorum.common.types import MemberID
-from kvorum.member.membership import ClusterMember
-from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.survey import LogEnd, Survey, SurveyedMember
+from kvorum._cli.ctl import recover
+from kvorum._common.types import MemberID
+from kvorum._hosting.autocluster.bootstrap_protocol import RECOVERY_ID_BYTES
+from kvorum._hosting.autocluster.inspection import JoinInspection
+from kvorum._hosting.provisioning.errors import SetupError
+from kvorum._hosting.provisioning.survey import LogEnd, Survey, SurveyedMember
+from kvorum._member.membership import ClusterMember
+from kvorum._operations.backup.lineage import Ancestor
 from sim.lifecycle.archive import Archive
 from sim.lifecycle.checker import Checker
 from sim.lifecycle.members import Members

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn
 
 from greenlet import GreenletExit
 
-from kvorum.autocluster.bootstrap_protocol import PersistentNodeState
-from kvorum.autocluster.identity import KnownCluster
-from kvorum.embed.app.ipc import JoinOptions
-from kvorum.member.membership import ClusterMember
+from kvorum._hosting.attachment.ipc import JoinOptions
+from kvorum._hosting.autocluster.bootstrap_protocol import PersistentNodeState
+from kvorum._hosting.autocluster.identity import KnownCluster
+from kvorum._member.membership import ClusterMember
 from sim.lifecycle.scheduler import Scheduler
 
 if TYPE_CHECKING:
-    from kvorum.autocluster.local_node import LocalNode
+    from kvorum._hosting.autocluster.local_node import LocalNode
 
 SERVICE_NAME: Final = "app"
 DEBIAN_LOOPBACK: Final = "127.0.1.1"

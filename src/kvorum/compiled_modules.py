@@ -81,7 +81,7 @@ def _make_source_finder(path: str) -> FileFinder:
 
 def is_compiled() -> bool:
     """Whether this process runs the compiled modules."""
-    spec = importlib.util.find_spec("kvorum.common.key_ranges")
+    spec = importlib.util.find_spec("kvorum._common.key_ranges")
     assert spec is not None
     return not str(spec.origin).endswith(".py")
 

@@ -15,7 +15,7 @@ finish before, and their imports take less time without it."""
 
 def kvorum() -> int:
     _exit_if_server_not_installed()
-    from kvorum.cli.server.main import main
+    from kvorum._cli.server.main import main
 
     return main()
 
@@ -23,7 +23,7 @@ def kvorum() -> int:
 def kvorumctl() -> int:
     gc.set_threshold(_CTL_GC_THRESHOLD)
     _exit_if_server_not_installed()
-    from kvorum.cli.framework.deferred_imports import (
+    from kvorum._cli.framework.deferred_imports import (
         defer_annotations,
         defer_modules,
         defer_package,
@@ -34,14 +34,14 @@ def kvorumctl() -> int:
     defer_modules("array", "base64", "logging", "random", "selectors", "shlex")
     defer_package("hpack", "huffman_table")
     defer_protobuf_helpers()
-    from kvorum.cli.ctl.main import run_and_exit
+    from kvorum._cli.ctl.main import run_and_exit
 
     run_and_exit()
 
 
 def kvorumutl() -> int:
     _exit_if_server_not_installed()
-    from kvorum.cli.framework.deferred_imports import (
+    from kvorum._cli.framework.deferred_imports import (
         defer_annotations,
         defer_modules,
         defer_protobuf_helpers,
@@ -52,7 +52,7 @@ def kvorumutl() -> int:
     if sys.argv[1:2] == ["snapshot"]:  # others may load uvloop, which imports asyncio's modules
         defer_modules("asyncio")
     defer_protobuf_helpers()
-    from kvorum.cli.utl.main import main
+    from kvorum._cli.utl.main import main
 
     code = main()
     gc.freeze()  # otherwise, Python would search all objects for cycles several times as it exits

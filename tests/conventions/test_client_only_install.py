@@ -17,9 +17,9 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from harness.user_project import ROOT
 from kvorum.server_install_check import SERVER_LIBRARIES
 from kvorum.version import VERSION
-from tests.harness.user_project import ROOT
 
 ETCD3_DIR = ROOT / "packages" / "etcd3"
 INSTALL_HINT = "install Kvorum with the extra `server`. In its clone, run: pip install '.[server]'"
@@ -137,7 +137,7 @@ def test_files_of_separate_server_are_never_loaded(tmp_path: Path) -> None:
     ignored = shutil.ignore_patterns("*.so", "__pycache__", "ui")
     package = shutil.copytree(ROOT / "src/kvorum", tmp_path / "kvorum", ignore=ignored)
     (package / "_server.txt").write_text(VERSION)
-    (package / "common" / "key_ranges.so").write_text("compiled from other sources")
+    (package / "_common" / "key_ranges.so").write_text("compiled from other sources")
     script = "import kvorum.client, kvorum.entry_points; kvorum.entry_points.kvorum()"
     output = run_failing_python(tmp_path, "-c", script)
     assert output.endswith(f"Run `pip uninstall kvorum-server kvorum`, then {INSTALL_HINT}\n")

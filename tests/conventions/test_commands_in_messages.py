@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from kvorum.cli.ctl.command_definitions import ROOT_COMMAND as KVORUMCTL
-from kvorum.cli.framework.argparser import Command
-from kvorum.cli.server.proxy_commands import build_root_command
-from kvorum.cli.utl.main import ROOT_COMMAND as KVORUMUTL
+from kvorum._cli.ctl.command_definitions import ROOT_COMMAND as KVORUMCTL
+from kvorum._cli.framework.argparser import Command
+from kvorum._cli.server.proxy_commands import build_root_command
+from kvorum._cli.utl.main import ROOT_COMMAND as KVORUMUTL
 
 SERVER_COMMANDS = (
     *build_root_command().commands,

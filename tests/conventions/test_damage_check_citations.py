@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
 
 
 def test_every_check_names_a_test_of_the_compiled_server() -> None:

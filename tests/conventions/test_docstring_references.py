@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
 
 SOURCE_DIR: Final = ROOT / "src" / "kvorum"
 DOTTED_NAME_PATTERN: Final = re.compile(r"`((?:[a-z]\w*\.)+\w+)`")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
 
 INSTALL_BY_NAME = re.compile(
     r"(?:pipx? install|uv add|uv tool install|uvx)\s+['\"]?kvorum|(?<!/)kvorum\[[a-z]"

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests.harness.changed_code import FEATURE_TESTS, ROOT, find_tests
-from tests.harness.pytest_plugin import SMOKE_FILE, read_test_list
+from harness.changed_code import FEATURE_TESTS, ROOT, find_tests
+from harness.pytest_plugin import SMOKE_FILE, read_test_list
 
 
 @pytest.mark.parametrize("line", read_test_list(SMOKE_FILE))
@@ -28,11 +28,11 @@ def test_code_and_its_tests_exist(code):
 @pytest.mark.parametrize(
     ("changed", "test", "is_found"),
     [
-        ("src/kvorum/proxy/cache.py", "integration/proxy/test_a.py", True),
-        ("src/kvorum/proxy/cache.py", "interop/test_proxies.py", True),
-        ("src/kvorum/proxy/cache.py", "integration/client/test_a.py", False),
-        ("src/kvorum/member/auth/store.py", "e2e/auth/test_a.py", True),
-        ("src/kvorum/member/auth/store.py", "e2e/crash/test_a.py", True),
+        ("src/kvorum/_operations/proxy/cache.py", "integration/operations/proxy/test_a.py", True),
+        ("src/kvorum/_operations/proxy/cache.py", "interop/test_proxies.py", True),
+        ("src/kvorum/_operations/proxy/cache.py", "integration/client/test_a.py", False),
+        ("src/kvorum/_member/auth/store.py", "e2e/auth/test_a.py", True),
+        ("src/kvorum/_member/auth/store.py", "e2e/crash/test_a.py", True),
         ("tests/e2e/up/test_a.py", "e2e/up/test_a.py", True),
         ("tests/e2e/up/test_a.py", "e2e/up/test_b.py", False),
         ("tests/e2e/up/conftest.py", "e2e/up/test_b.py", True),
@@ -46,7 +46,7 @@ def test_changed_file_leads_to_its_tests(changed, test, is_found):
 @pytest.mark.realtime
 def test_push_starts_with_changed_code_and_stops_in_time(tmp_path):
     git = tmp_path / "git"
-    git.write_text("#!/bin/sh\nprintf 'src/kvorum/proxy/cache.py\\0'\n")
+    git.write_text("#!/bin/sh\nprintf 'src/kvorum/_operations/proxy/cache.py\\0'\n")
     git.chmod(0o755)
     files = "tests/interop/test_tracing.py", "tests/interop/test_proxies.py"
     options = "-n0", "-vv", "--changed-since=base", "--slow-minutes=0"

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import ast
 
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
 
 
 def test_no_module_assigns_a_field_of_the_node() -> None:
     assigned = [
         f"{path.name}: {ast.unparse(target)}"
-        for path in (ROOT / "src" / "kvorum" / "autocluster").glob("*.py")
+        for path in (ROOT / "src" / "kvorum" / "_hosting" / "autocluster").glob("*.py")
         for target in ast.walk(ast.parse(path.read_text()))
         if isinstance(target, ast.Attribute) and not isinstance(target.ctx, ast.Load)
         if ast.unparse(target.value) != "self"

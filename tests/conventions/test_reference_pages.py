@@ -11,7 +11,7 @@ from collections import Counter
 import pytest
 
 from kvorum import client
-from kvorum.cli.server.main import COMMANDS
+from kvorum._cli.server.main import COMMANDS
 from scripts.reference import MARKER, PAGES_DIR, RENDERERS, render_page
 from scripts.reference.common import SOURCE_DIR
 
@@ -34,15 +34,15 @@ def test_page_is_up_to_date(page: str) -> None:
 
 
 def test_every_setting_is_listed() -> None:
-    declared = find_in_sources("config", r"= setting\(")
+    declared = find_in_sources("_member/config", r"= setting\(")
     generated = (PAGES_DIR / "flags.md").read_text().partition(MARKER)[2]
     assert generated.count("\n### ") == len(declared) - 1  # the introduction has --config-file
 
 
 def test_every_command_and_its_flags_are_listed() -> None:
     words = " ".join(find_on_page("commands.md", r"^(?:### |- \*\*)`(.*?)`")).split()
-    assert {*COMMANDS, *find_in_sources("cli", r'Command\(\s*"([\w-]+)')} <= set(words)
-    flags = find_in_sources("cli", r'(?:Flag\(\s*"|add_argument\(\s*"--)([\w-]+)"')
+    assert {*COMMANDS, *find_in_sources("_cli", r'Command\(\s*"([\w-]+)')} <= set(words)
+    flags = find_in_sources("_cli", r'(?:Flag\(\s*"|add_argument\(\s*"--)([\w-]+)"')
     assert set(flags) - set(find_on_page("commands.md", r"^ *- `(?:-\w, )?--([\w-]+)")) == {"help"}
 
 
@@ -60,5 +60,5 @@ def test_every_client_error_is_listed() -> None:
 
 def test_every_exit_code_is_listed() -> None:
     pattern = r"\n_?EXIT_\w+(?:: Final)? = (\d+)\n"
-    declared = [*find_in_sources("cli", pattern), *find_in_sources("common", pattern)]
+    declared = [*find_in_sources("_cli", pattern), *find_in_sources("_common", pattern)]
     assert Counter(find_on_page("exit-codes.md", r"^\| (\d+) ")) == Counter(declared)

@@ -8,7 +8,7 @@ from typing import Final
 
 import yaml
 
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
 
 RELEASE_SCRIPT: Final = run_path(str(ROOT / "scripts/release.py"))
 WORKFLOW_JOBS: Final = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())["jobs"]

@@ -1,13 +1,13 @@
-"""Every version of every stored format has a sample. ``tests/integration/upgrade/`` opens them, and
-checks that the code still writes what the newest ones show."""
+"""Every version of every stored format has a sample. ``tests/integration/hosting/upgrade/`` opens
+them, and checks that the code still writes what the newest ones show."""
 
 from __future__ import annotations
 
 import pytest
 
-from kvorum.common import stored_formats
-from kvorum.common.stored_formats import StoredFormat
-from tests.harness.stored_samples import SAMPLES
+from harness.stored_samples import SAMPLES
+from kvorum._common import stored_formats
+from kvorum._common.stored_formats import StoredFormat
 
 FORMATS = [one for one in vars(stored_formats).values() if isinstance(one, StoredFormat)]
 

@@ -11,11 +11,11 @@ import pytest
 
 from bench.large import machine
 from bench.large.dataset import write_pairs
+from harness.grpc_client import COMPACT, STATUS
+from harness.member_process import MemberFactory, MemberProcess
+from harness.prerequisites import skip_unless
+from harness.process_cluster import call_member, move_leader, start_cluster
 from kvorum import Client
-from tests.harness.grpc_client import COMPACT, STATUS
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.prerequisites import skip_unless
-from tests.harness.process_cluster import call_member, move_leader, start_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.root]
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.grpc_client import MEMBER_ADD, PUT
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.process_cluster import (
+from harness.certificates import CertificateAuthority
+from harness.grpc_client import MEMBER_ADD, PUT
+from harness.member_process import MemberFactory, MemberProcess
+from harness.process_cluster import (
     assert_same_state,
     call_member,
     call_with_retry,
@@ -18,7 +18,7 @@ from tests.harness.process_cluster import (
     start_members,
     wait_for_cluster_version,
 )
-from tests.harness.slow_dns import make_slow_dns_env
+from harness.slow_dns import make_slow_dns_env
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.etcdctl_cluster_runner import ClusterEtcdctlRunner
-from tests.harness.member_process import MemberFactory
-from tests.harness.server_binaries import EtcdBinaries
+from harness.etcdctl_cluster_runner import ClusterEtcdctlRunner
+from harness.member_process import MemberFactory
+from harness.server_binaries import EtcdBinaries
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.harness.etcdctl_runner import EtcdctlCommand, ctl_command
+from harness.etcdctl_runner import EtcdctlCommand, ctl_command
 
 _SIZE_PATTERN = r"\b\d+(\.\d+)? [kMG]?B\b"
 _OUTPUT_FORMATS = ("simple", "json", "fields", "table")

@@ -15,10 +15,10 @@ from typing import Any
 import grpc
 from google.protobuf.json_format import MessageToDict
 
-from kvorum.member.api.method_table import METHODS
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import WATCH_PATH, GrpcClient, RpcResult
-from tests.harness.polling import HANG_SECONDS, wait_for
+from harness.grpc_client import WATCH_PATH, GrpcClient, RpcResult
+from harness.polling import HANG_SECONDS, wait_for
+from kvorum._member.api.method_table import METHODS
+from kvorum._wire.pb import etcdserverpb as pb
 
 
 class EtcdProxyBug(Enum):

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 import kvorum
-from tests.harness.build_cache import ensure_virtualenv
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.user_project import ROOT
+from harness.build_cache import ensure_virtualenv
+from harness.member_process import MemberFactory, MemberProcess
+from harness.prerequisites import require_prerequisite
+from harness.user_project import ROOT
 
 LOCKED_REQUIREMENTS = (ROOT / "requirements.lock").read_text().splitlines()
 # Maps one release of each major protobuf version to a compatible release of aetcd.

@@ -5,13 +5,13 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+from harness.compressible_values import make_compressible_value
+from harness.forkserver import run_cli_tool
+from harness.grpc_client import COMPACT, DEFRAGMENT, HASH_KV, PUT, RANGE, GrpcClient
+from harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
+from harness.process_cluster import call_member, call_with_retry, join_cluster
+from harness.server_binaries import EtcdBinaries
 from tests.e2e.corruption.corruption_helpers import flip_bit_in_database
-from tests.harness.compressible_values import make_compressible_value
-from tests.harness.forkserver import run_cli_tool
-from tests.harness.grpc_client import COMPACT, DEFRAGMENT, HASH_KV, PUT, RANGE, GrpcClient
-from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
-from tests.harness.process_cluster import call_member, call_with_retry, join_cluster
-from tests.harness.server_binaries import EtcdBinaries
 
 FLAGS = [*FAST_ELECTION_FLAGS, "--unsafe-no-fsync", "--strict-reconfig-check=false"]
 VALUES = [make_compressible_value(number, 2000 + 1500 * number) for number in range(40)]

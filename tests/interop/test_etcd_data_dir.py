@@ -15,14 +15,8 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.config import ServerConfig
-from kvorum.embed import Member
-from kvorum.member.server.errors import UnusableDatabaseError
-from kvorum.member.wal.errors import SegmentLockedError
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import (
+from harness.async_runner import poll_until
+from harness.embedded_member import (
     MemberClient,
     async_test,
     make_member_config,
@@ -30,7 +24,7 @@ from tests.harness.embedded_member import (
     to_grpc_status,
     txn_op,
 )
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     COMPACT,
     DELETE_RANGE,
     HASH_KV,
@@ -45,11 +39,17 @@ from tests.harness.grpc_client import (
     TXN,
     RpcMethod,
 )
-from tests.harness.grpc_client import GrpcClient as EtcdClient
-from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory
-from tests.harness.member_process import MemberProcess as EtcdMember
-from tests.harness.process_cluster import start_cluster
-from tests.harness.server_binaries import EtcdBinaries
+from harness.grpc_client import GrpcClient as EtcdClient
+from harness.member_process import FAST_ELECTION_FLAGS, MemberFactory
+from harness.member_process import MemberProcess as EtcdMember
+from harness.process_cluster import start_cluster
+from harness.server_binaries import EtcdBinaries
+from kvorum._common import errors
+from kvorum._member.config import ServerConfig
+from kvorum._member.server.errors import UnusableDatabaseError
+from kvorum._member.wal.errors import SegmentLockedError
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum.embed import Member
 
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
 LEASE_ID = 0x5A4AA206751F080E
@@ -323,7 +323,7 @@ async def test_etcd_replays_entries_appended_by_kvorum(
     Switching back has two requirements: etcd's version must be at least the cluster version, and
     etcd's database must be at least as recent as the latest snapshot.
     """
-    monkeypatch.setattr("kvorum.member.server.versions.cluster_version.ETCD_VERSION", "3.5.1")
+    monkeypatch.setattr("kvorum._member.server.versions.cluster_version.ETCD_VERSION", "3.5.1")
     async with run_member_with_config(takeover_config) as (_, client):
         for number in range(50):
             await client.put(

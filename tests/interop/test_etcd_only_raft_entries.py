@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.wire_encoding import encode_delimited
-from tests.harness.etcdctl_cluster_runner import ClusterEtcdctlRunner
-from tests.harness.grpc_client import PUT, TXN, GrpcClient
-from tests.harness.member_process import MemberFactory
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.process_cluster import assert_same_state
-from tests.harness.server_binaries import EtcdBinaries
+from harness.etcdctl_cluster_runner import ClusterEtcdctlRunner
+from harness.grpc_client import PUT, TXN, GrpcClient
+from harness.member_process import MemberFactory
+from harness.polling import HANG_SECONDS
+from harness.process_cluster import assert_same_state
+from harness.server_binaries import EtcdBinaries
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb.wire_encoding import encode_delimited
 
 NESTED_GROUPS = b"\x7b" * 200 + b"\x7c" * 200
 LONG_TAG = b"\xf8" + b"\x80" * 8 + b"\0\1"

@@ -14,10 +14,9 @@ from typing import Any
 
 import pytest
 
-from kvorum import Client
-from tests.harness.embedded_member import txn_op
-from tests.harness.go_build import build_go_binary
-from tests.harness.grpc_client import (
+from harness.embedded_member import txn_op
+from harness.go_build import build_go_binary
+from harness.grpc_client import (
     COMPACT,
     DELETE_RANGE,
     DOWNGRADE,
@@ -28,9 +27,9 @@ from tests.harness.grpc_client import (
     TXN,
     GrpcClient,
 )
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import (
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import (
     assert_same_state,
     call_member,
     call_with_retry,
@@ -40,7 +39,8 @@ from tests.harness.process_cluster import (
     start_cluster,
     wait_for_leader,
 )
-from tests.harness.server_binaries import get_etcd_major_minor, is_kvorum_binary
+from harness.server_binaries import get_etcd_major_minor, is_kvorum_binary
+from kvorum import Client
 from tests.integration.cli.utl_runners import EtcdutlRunner
 
 pytestmark = [pytest.mark.long, pytest.mark.etcd]

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.etcdctl_runner import EtcdctlCommand, EtcdctlRunner
-from tests.harness.grpc_client import ALARM, PUT, GrpcClient
-from tests.harness.member_process import MemberFactory
-from tests.harness.server_binaries import EtcdBinaries
+from harness.etcdctl_runner import EtcdctlCommand, EtcdctlRunner
+from harness.grpc_client import ALARM, PUT, GrpcClient
+from harness.member_process import MemberFactory
+from harness.server_binaries import EtcdBinaries
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.interop.etcdctl_scenarios import SCENARIOS
 
 

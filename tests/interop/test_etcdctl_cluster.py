@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.etcdctl_cluster_runner import ClusterEtcdctlComparator, ClusterEtcdctlRunner
-from tests.harness.etcdctl_runner import ctl_command
-from tests.harness.member_process import MemberFactory
-from tests.harness.process_cluster import assert_same_state, get_member_id
-from tests.harness.server_binaries import EtcdBinaries
+from harness.etcdctl_cluster_runner import ClusterEtcdctlComparator, ClusterEtcdctlRunner
+from harness.etcdctl_runner import ctl_command
+from harness.member_process import MemberFactory
+from harness.process_cluster import assert_same_state, get_member_id
+from harness.server_binaries import EtcdBinaries
 from tests.interop.etcdctl_scenarios import DUPLICATE_MEMBER_PATTERNS, STATUS_NUMBER_PATTERNS
 
 _RETRY_LOG_PATTERNS = (r"(^\{.*\n)*",)

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from harness.certificates import CertificateAuthority
+from harness.etcdctl_cluster_runner import ClusterEtcdctlComparator, ClusterEtcdctlRunner
+from harness.etcdctl_runner import EtcdctlCommand, ctl_command
+from harness.member_process import MemberFactory, MemberProcess
+from harness.server_binaries import EtcdBinaries
 from tests.e2e.auth.server_pair import SERVER_FLAGS, make_client_cert_auth_flags
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.etcdctl_cluster_runner import ClusterEtcdctlComparator, ClusterEtcdctlRunner
-from tests.harness.etcdctl_runner import EtcdctlCommand, ctl_command
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.server_binaries import EtcdBinaries
 from tests.interop.etcdctl_scenarios import AUTH
 
 

@@ -12,16 +12,16 @@ from typing import Any
 
 import pytest
 
-from kvorum.http2.core import RpcError
-from kvorum.net.tls.acceptor import TlsAcceptor
-from kvorum.net.tls.config import TlsConfig
-from kvorum.net.tls_credentials import TlsCredentials
-from tests.harness.async_grpc_client import GrpcChannel
-from tests.harness.async_runner import async_test, poll_until
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.grpc_streams import iter_stream_messages, open_server_stream
-from tests.harness.polling import HANG_SECONDS
-from tests.integration.http2.sample_server import run_sample_server
+from harness.async_grpc_client import GrpcChannel
+from harness.async_runner import async_test, poll_until
+from harness.certificates import CertificateAuthority
+from harness.grpc_streams import iter_stream_messages, open_server_stream
+from harness.polling import HANG_SECONDS
+from kvorum._wire.http2.core import RpcError
+from kvorum._wire.net.tls.acceptor import TlsAcceptor
+from kvorum._wire.net.tls.config import TlsConfig
+from kvorum._wire.net.tls_credentials import TlsCredentials
+from tests.integration.wire.http2.sample_server import run_sample_server
 
 pytest.importorskip("grpc", reason="grpcio is not installed")
 

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     DELETE_RANGE,
     HASH_KV,
     PUT,
@@ -18,9 +18,9 @@ from tests.harness.grpc_client import (
     GrpcClient,
     RpcFailedError,
 )
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import start_cluster
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import start_cluster
 
 BATCH_SIZE = 1000
 KEY_COUNT = 20_000  # more than one run of tombstones

@@ -9,13 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.config import make_config
-from tests.harness.async_runner import poll_until, run_async
-from tests.harness.embedded_member import run_member_with_config
-from tests.harness.grpc_client import LEASE_GRANT, LEASE_TTL, PUT, STATUS
-from tests.harness.lease_checkpoints import age_and_checkpoint_lease
-from tests.harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
-from tests.harness.process_cluster import (
+from harness.async_runner import poll_until, run_async
+from harness.embedded_member import run_member_with_config
+from harness.grpc_client import LEASE_GRANT, LEASE_TTL, PUT, STATUS
+from harness.lease_checkpoints import age_and_checkpoint_lease
+from harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
+from harness.process_cluster import (
     assert_same_state,
     call_member,
     call_with_retry,
@@ -23,7 +22,8 @@ from tests.harness.process_cluster import (
     move_leader,
     wait_for_storage_version,
 )
-from tests.harness.server_binaries import EtcdBinaries
+from harness.server_binaries import EtcdBinaries
+from kvorum._member.config import make_config
 
 pytestmark = [pytest.mark.slow, pytest.mark.etcd]
 

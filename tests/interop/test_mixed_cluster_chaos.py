@@ -12,6 +12,10 @@ from typing import Any
 import pytest
 import uvloop
 
+from harness.etcd37_build import can_build_etcd37, ensure_etcd37
+from harness.network_namespaces import NamespaceNetwork
+from harness.prerequisites import require_prerequisite, skip_unless
+from harness.server_binaries import EtcdBinaries, get_etcd_major_minor
 from tests.e2e.chaos.chaos_cluster import ELECTION_TIMEOUT_SECONDS, ChaosCluster, SnapshotSettings
 from tests.e2e.chaos.chaos_member import ChaosMember
 from tests.e2e.chaos.chaos_runner import ChaosRunner, RoundReport
@@ -23,10 +27,6 @@ from tests.e2e.chaos.implementation_switch import (
     wait_until_caught_up,
 )
 from tests.e2e.chaos.nemesis import NETWORK_FAULTS, PROCESS_FAULTS, Nemesis
-from tests.harness.etcd37_build import can_build_etcd37, ensure_etcd37
-from tests.harness.network_namespaces import NamespaceNetwork
-from tests.harness.prerequisites import require_prerequisite, skip_unless
-from tests.harness.server_binaries import EtcdBinaries, get_etcd_major_minor
 
 SETTINGS = SnapshotSettings(snapshot_count=200, catchup_entries=50)
 DURATION_SECONDS = 12.0

@@ -9,19 +9,19 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.auth_enabled_member import auth_rpc
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.grpc_client import (
+from harness.auth_enabled_member import auth_rpc
+from harness.certificates import CertificateAuthority
+from harness.grpc_client import (
     KEEP_ALIVE_PATH,
     LEASE_GRANT,
     MOVE_LEADER,
     GrpcClient,
     RpcResult,
 )
-from tests.harness.member_process import MemberFactory
-from tests.harness.process_cluster import call_member, get_member_id, move_leader, start_cluster
-from tests.harness.server_binaries import EtcdBinaries
+from harness.member_process import MemberFactory
+from harness.process_cluster import call_member, get_member_id, move_leader, start_cluster
+from harness.server_binaries import EtcdBinaries
+from kvorum._wire.pb import etcdserverpb as pb
 
 GRANTED_LEASES = range(600, 620)
 """Each lease's TTL is its ID."""

@@ -15,11 +15,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import v3electionpb as electionpb
-from tests.harness.async_runner import async_test
-from tests.harness.etcdctl_cluster_runner import ClusterEtcdctlRunner
-from tests.harness.grpc_client import (
+from harness.async_runner import async_test
+from harness.etcdctl_cluster_runner import ClusterEtcdctlRunner
+from harness.grpc_client import (
     LEASE_GRANT,
     LEASE_REVOKE,
     LOCK,
@@ -30,12 +28,14 @@ from tests.harness.grpc_client import (
     RpcMethod,
     RpcResult,
 )
-from tests.harness.member_process import MemberFactory
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import start_cluster
-from tests.harness.server_binaries import EtcdBinaries
+from harness.member_process import MemberFactory
+from harness.polling import wait_for
+from harness.process_cluster import start_cluster
+from harness.server_binaries import EtcdBinaries
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import v3electionpb as electionpb
 from tests.integration.member.api.test_lock_election_rpcs import wait_for_queue_length
-from tests.integration.proxy.proxy_harness import enable_auth, log_in
+from tests.integration.operations.proxy.proxy_harness import enable_auth, log_in
 
 CLIENT_COUNT = 10
 ROUNDS_PER_CLIENT = 3

@@ -8,13 +8,13 @@ import json
 import grpc
 import pytest
 
-from kvorum.pb import insightpb as pb
-from tests.harness.etcdctl_cluster_runner import ClusterEtcdctlRunner
-from tests.harness.etcdctl_runner import EtcdctlCommand, ctl_command
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.process_cluster import assert_same_state, get_member_id, wait_for_promotion
-from tests.harness.server_binaries import EtcdBinaries
+from harness.etcdctl_cluster_runner import ClusterEtcdctlRunner
+from harness.etcdctl_runner import EtcdctlCommand, ctl_command
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
+from harness.process_cluster import assert_same_state, get_member_id, wait_for_promotion
+from harness.server_binaries import EtcdBinaries
+from kvorum._wire.pb import insightpb as pb
 
 
 def fetch_versions(member: MemberProcess) -> dict[str, str]:

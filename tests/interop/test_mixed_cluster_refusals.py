@@ -7,21 +7,21 @@ from pathlib import Path
 
 import pytest
 
-from kvorum import Client
-from kvorum.client.errors import QuotaExceeded
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.auth_enabled_member import auth_rpc
-from tests.harness.embedded_member import txn_op
-from tests.harness.grpc_client import ALARM, COMPACT, PUT, RANGE, TXN, GrpcClient, RpcFailedError
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.process_cluster import (
+from harness.auth_enabled_member import auth_rpc
+from harness.embedded_member import txn_op
+from harness.grpc_client import ALARM, COMPACT, PUT, RANGE, TXN, GrpcClient, RpcFailedError
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS
+from harness.process_cluster import (
     assert_same_state,
     call_member,
     move_leader,
     start_cluster,
 )
-from tests.harness.server_binaries import EtcdBinaries
+from harness.server_binaries import EtcdBinaries
+from kvorum import Client
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum.client.errors import QuotaExceeded
 
 pytestmark = [pytest.mark.slow, pytest.mark.etcd]
 

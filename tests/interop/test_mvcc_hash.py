@@ -13,19 +13,19 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import Backend
-from kvorum.member.mvcc.store import Store
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.compaction_runner import run_compaction
-from tests.harness.grpc_client import COMPACT, HASH_KV, LEASE_GRANT, RANGE, TXN, GrpcClient
-from tests.harness.member_process import MemberFactory
-from tests.harness.server_binaries import EtcdBinaries
-from tests.harness.store_steps import (
+from harness.compaction_runner import run_compaction
+from harness.grpc_client import COMPACT, HASH_KV, LEASE_GRANT, RANGE, TXN, GrpcClient
+from harness.member_process import MemberFactory
+from harness.server_binaries import EtcdBinaries
+from harness.store_steps import (
     count_keys,
     delete_range,
     list_records,
 )
+from kvorum._common.types import LeaseID
+from kvorum._member.backend import Backend
+from kvorum._member.mvcc.store import Store
+from kvorum._wire.pb import etcdserverpb as pb
 
 KEYS = [b"k%d" % i for i in range(12)]
 LEASE_IDS = [0, 0, 0, 7, 2**62 + 5, -3]

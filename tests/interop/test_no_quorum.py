@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.api.method_table import METHODS, StreamingKind
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import LEASE_GRANT, STATUS, GrpcClient
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import start_cluster
+from harness.grpc_client import LEASE_GRANT, STATUS, GrpcClient
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import start_cluster
+from kvorum._member.api.method_table import METHODS, StreamingKind
+from kvorum._wire.pb import etcdserverpb as pb
 
 # On a busy machine, slow password hashing would make the client time out first.
 FLAGS = ("--heartbeat-interval=50", "--bcrypt-cost=4")

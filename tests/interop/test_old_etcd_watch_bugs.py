@@ -13,16 +13,16 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from kvorum.http2.client.calls import StreamCall
-from kvorum.pb import etcdserverpb as pb
+from harness.polling import HANG_SECONDS, wait_for
+from harness.server_binaries import EtcdBinaries, get_etcd_full_version
+from kvorum._wire.http2.client.calls import StreamCall
+from kvorum._wire.pb import etcdserverpb as pb
 from sim import history_proto_conversion
 from tests.e2e.chaos.chaos_cluster import ChaosCluster, SnapshotSettings
 from tests.e2e.chaos.chaos_member import ChaosMember
 from tests.e2e.chaos.force_log_compaction import NOOP_DELETE_REQUEST, force_raft_log_compaction
 from tests.e2e.chaos.resuming_watcher import BROADCAST_WATCH_ID
 from tests.e2e.chaos.watch_attribution import DUPLICATE_EVENTS_FIXED_IN
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.server_binaries import EtcdBinaries, get_etcd_full_version
 
 MESSAGES_TO_FILL_WINDOW = 600
 """This exceeds the number of messages that a leader can have in flight, which is 512 in etcd."""

@@ -7,10 +7,10 @@ import os
 import subprocess
 from pathlib import Path
 
-from tests.harness.build_cache import ensure_virtualenv
-from tests.harness.member_process import MemberFactory
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.user_project import ROOT
+from harness.build_cache import ensure_virtualenv
+from harness.member_process import MemberFactory
+from harness.prerequisites import require_prerequisite
+from harness.user_project import ROOT
 
 REQUIREMENTS = ROOT / "tests/interop/requirements/openstack.txt"
 TOOZ_TEST_FILTER = r"test_coordination|test_partitioner\.TestPartitioner|test_etcd3gw"

@@ -17,14 +17,14 @@ from typing import Any
 
 import pytest
 
-from tests.harness.build_cache import ensure_virtualenv
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.postgres import DROP_PRIVILEGES, find_postgres_bin_dir
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.process_cluster import move_leader, start_cluster
-from tests.harness.user_project import ROOT
+from harness.build_cache import ensure_virtualenv
+from harness.free_ports import free_port
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.postgres import DROP_PRIVILEGES, find_postgres_bin_dir
+from harness.prerequisites import require_prerequisite
+from harness.process_cluster import move_leader, start_cluster
+from harness.user_project import ROOT
 
 REQUIREMENTS = ROOT / "tests/interop/requirements/patroni.txt"
 LEASE_SECONDS = 20

@@ -13,6 +13,15 @@ from unittest.mock import patch
 import pytest
 import uvloop
 
+from harness import porcupine
+from harness.history_generator import HistoryGenerator
+from harness.network_namespaces import NamespaceNetwork
+from harness.porcupine import (
+    RecordedHistory,
+    SecondOpinionError,
+    check_with_both_checkers,
+    run_porcupine,
+)
 from kvorum.testing.history import (
     Delete,
     Event,
@@ -31,15 +40,6 @@ from sim.run import run_seed
 from sim.scenario import generate_scenario
 from tests.e2e.chaos.chaos_cluster import ChaosCluster, SnapshotSettings
 from tests.e2e.chaos.chaos_runner import ChaosRunner, RoundReport
-from tests.harness import porcupine
-from tests.harness.history_generator import HistoryGenerator
-from tests.harness.network_namespaces import NamespaceNetwork
-from tests.harness.porcupine import (
-    RecordedHistory,
-    SecondOpinionError,
-    check_with_both_checkers,
-    run_porcupine,
-)
 
 pytestmark = pytest.mark.slow  # building Porcupine requires Go
 

@@ -17,15 +17,15 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
-from kvorum.proxy.incremental_rewriter import iter_nested_messages
-from tests.harness.grpc_client import HASH_KV, MEMBER_LIST, PUT, RANGE, TXN, GrpcClient, RpcResult
-from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.prerequisites import skip_unless
-from tests.harness.process_cluster import start_members
-from tests.harness.random_seeds import get_session_seed
-from tests.harness.server_binaries import EtcdBinaries
+from harness.grpc_client import HASH_KV, MEMBER_LIST, PUT, RANGE, TXN, GrpcClient, RpcResult
+from harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.prerequisites import skip_unless
+from harness.process_cluster import start_members
+from harness.random_seeds import get_session_seed
+from harness.server_binaries import EtcdBinaries
+from kvorum._operations.proxy.incremental_rewriter import iter_nested_messages
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.interop.differential.request_generator import RequestGenerator
 from tests.interop.differential.runner import DifferentialRunner
 from tests.interop.differential.server_driver import ServerStepRunner

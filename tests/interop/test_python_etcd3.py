@@ -15,12 +15,12 @@ from xml.etree import ElementTree
 
 import pytest
 
-from tests.harness.build_cache import ensure_virtualenv, lock_directory
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.prerequisites import require_prerequisite, skip_unless
-from tests.harness.process_cluster import start_cluster
-from tests.harness.server_binaries import EtcdBinaries
-from tests.harness.user_project import ROOT
+from harness.build_cache import ensure_virtualenv, lock_directory
+from harness.member_process import MemberFactory, MemberProcess
+from harness.prerequisites import require_prerequisite, skip_unless
+from harness.process_cluster import start_cluster
+from harness.server_binaries import EtcdBinaries
+from harness.user_project import ROOT
 
 RELEASE: Final = "etcd3-0.12.0"
 SHA256: Final = "89a704cb389bf0a010a1fa050ce19342d23bf6371ebda1c21cfe8ff3ed488726"

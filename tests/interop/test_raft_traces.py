@@ -9,19 +9,19 @@ from shutil import which
 
 import pytest
 
-from kvorum.common.types import Index, MemberID
-from kvorum.member.raft import confchange
-from kvorum.member.raft.errors import ConfChangeError
-from kvorum.member.raft.quorum import (
+from harness.etcd37_build import SOURCE_DIR
+from harness.prerequisites import require_prerequisite
+from kvorum._common.types import Index, MemberID
+from kvorum._member.raft import confchange
+from kvorum._member.raft.errors import ConfChangeError
+from kvorum._member.raft.quorum import (
     compute_joint_quorum_index,
     compute_majority_index,
     tally_joint_vote,
     tally_majority_vote,
 )
-from kvorum.member.raft.tracker import ProgressTracker
-from kvorum.member.raft.types import NO_LIMIT
-from tests.harness.etcd37_build import SOURCE_DIR
-from tests.harness.prerequisites import require_prerequisite
+from kvorum._member.raft.tracker import ProgressTracker
+from kvorum._member.raft.types import NO_LIMIT
 from tests.unit.member.raft.rafttest import naive_quorum, trace_format
 from tests.unit.member.raft.rafttest.datadriven import TraceCase, replay_trace
 from tests.unit.member.raft.rafttest.trace_interpreter import TraceInterpreter, parse_conf_changes

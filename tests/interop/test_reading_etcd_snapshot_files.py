@@ -9,18 +9,18 @@ from typing import NamedTuple
 
 import pytest
 
-from kvorum.bolt.reader import BoltFile
-from kvorum.member.snap.bolt_writer import write_bolt_file
-from kvorum.member.snap.snapshotter import SnapshotFiles
-from kvorum.member.wal.reader import find_latest_snapshot, read_log
-from kvorum.member.wal.snapshot_record import SnapshotRecord
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
-from tests.harness.grpc_client import DELETE_RANGE, LEASE_GRANT, PUT, GrpcClient
-from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.server_binaries import EtcdBinaries
-from tests.harness.v2store_parser import parse_v2_store
+from harness.grpc_client import DELETE_RANGE, LEASE_GRANT, PUT, GrpcClient
+from harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.server_binaries import EtcdBinaries
+from harness.v2store_parser import parse_v2_store
+from kvorum._member.snap.bolt_writer import write_bolt_file
+from kvorum._member.snap.snapshotter import SnapshotFiles
+from kvorum._member.wal.reader import find_latest_snapshot, read_log
+from kvorum._member.wal.snapshot_record import SnapshotRecord
+from kvorum._wire.bolt.reader import BoltFile
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 from tests.unit.member.snap.reference_bolt_parser import parse_bolt_file
 
 BUCKETS = [

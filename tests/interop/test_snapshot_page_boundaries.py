@@ -13,12 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import KeyValuePair
-from kvorum.member.snap.bolt_tree_builder import BoltTreeBuilder, BranchPageBuilder, PageAllocator
-from kvorum.member.snap.bolt_writer import PAGE_SIZE, write_bolt_file
-from kvorum.pb import authpb, leasepb, mvccpb
-from tests.harness.auth_enabled_member import auth_rpc
-from tests.harness.grpc_client import (
+from harness.auth_enabled_member import auth_rpc
+from harness.grpc_client import (
     COMPACT,
     DELETE_RANGE,
     LEASE_LEASES,
@@ -26,8 +22,12 @@ from tests.harness.grpc_client import (
     RANGE,
     GrpcClient,
 )
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.server_binaries import EtcdBinaries
+from harness.member_process import MemberFactory, MemberProcess
+from harness.server_binaries import EtcdBinaries
+from kvorum._common.types import KeyValuePair
+from kvorum._member.snap.bolt_tree_builder import BoltTreeBuilder, BranchPageBuilder, PageAllocator
+from kvorum._member.snap.bolt_writer import PAGE_SIZE, write_bolt_file
+from kvorum._wire.pb import authpb, leasepb, mvccpb
 from tests.integration.cli.utl_runners import EtcdutlRunner
 
 pytestmark = [pytest.mark.slow, pytest.mark.etcd]

@@ -14,9 +14,8 @@ from typing import Any
 import google_crc32c
 import pytest
 
-from kvorum.bolt.reader import BoltFile
-from tests.harness.embedded_member import txn_op
-from tests.harness.grpc_client import (
+from harness.embedded_member import txn_op
+from harness.grpc_client import (
     COMPACT,
     DELETE_RANGE,
     HASH_KV,
@@ -29,10 +28,11 @@ from tests.harness.grpc_client import (
     TXN,
     GrpcClient,
 )
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.process_cluster import call_with_retry, wait_for_cluster_version, wait_for_leader
-from tests.harness.server_binaries import EtcdBinaries
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS
+from harness.process_cluster import call_with_retry, wait_for_cluster_version, wait_for_leader
+from harness.server_binaries import EtcdBinaries
+from kvorum._wire.bolt.reader import BoltFile
 
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
 LEASE_ID = 0x5A4AA206751F080E

@@ -13,8 +13,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     DELETE_RANGE,
     KEEP_ALIVE_PATH,
     LEASE_GRANT,
@@ -24,11 +23,12 @@ from tests.harness.grpc_client import (
     GrpcClient,
     RpcResult,
 )
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.process_cluster import start_members
-from tests.harness.server_binaries import EtcdBinaries, get_etcd_major_minor
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
+from harness.prerequisites import require_prerequisite
+from harness.process_cluster import start_members
+from harness.server_binaries import EtcdBinaries, get_etcd_major_minor
+from kvorum._wire.pb import etcdserverpb as pb
 
 _GRPC_HEADER_ARGS = ["-H", "content-type: application/grpc", "-H", "te: trailers"]
 

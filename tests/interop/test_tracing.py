@@ -15,10 +15,8 @@ from typing import Any, NamedTuple
 import grpc
 import pytest
 
-from kvorum import AsyncClient, Client, LeaseLost
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.embedded_member import txn_op
-from tests.harness.grpc_client import (
+from harness.embedded_member import txn_op
+from harness.grpc_client import (
     COMPACT,
     DELETE_RANGE,
     LEASE_GRANT,
@@ -28,8 +26,10 @@ from tests.harness.grpc_client import (
     TXN,
     RpcMethod,
 )
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
+from kvorum import AsyncClient, Client, LeaseLost
+from kvorum._wire.pb import etcdserverpb as pb
 
 trace_service = pytest.importorskip(
     "opentelemetry.proto.collector.trace.v1.trace_service_pb2",

@@ -11,17 +11,17 @@ from pathlib import Path
 import pytest
 from google_crc32c import extend
 
-from kvorum.member.raft.types import Entry, EntryType, HardState
-from kvorum.member.wal.encoder import Encoder
-from kvorum.member.wal.errors import SegmentLockedError
-from kvorum.member.wal.log import open_log
-from kvorum.member.wal.reader import find_latest_snapshot, read_log
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import raftpb
-from tests.harness.grpc_client import DELETE_RANGE, LEASE_GRANT, PUT, RANGE, GrpcClient
-from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
-from tests.harness.server_binaries import EtcdBinaries
-from tests.harness.wal_frames import read_wal_snapshot_records
+from harness.grpc_client import DELETE_RANGE, LEASE_GRANT, PUT, RANGE, GrpcClient
+from harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
+from harness.server_binaries import EtcdBinaries
+from harness.wal_frames import read_wal_snapshot_records
+from kvorum._member.raft.types import Entry, EntryType, HardState
+from kvorum._member.wal.encoder import Encoder
+from kvorum._member.wal.errors import SegmentLockedError
+from kvorum._member.wal.log import open_log
+from kvorum._member.wal.reader import find_latest_snapshot, read_log
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import raftpb
 from tests.unit.member.wal import reference_wal_parser
 
 FLAGS = [*FAST_ELECTION_FLAGS, "--unsafe-no-fsync"]

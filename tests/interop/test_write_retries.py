@@ -9,11 +9,14 @@ from pathlib import Path
 import grpc
 import pytest
 
-from tests.harness.failpoint_client import FailpointClient
-from tests.harness.grpc_client import PUT, RANGE, GrpcClient
-from tests.harness.member_process import MemberFactory
-from tests.harness.process_cluster import call_member
-from tests.integration.proxy.proxy_harness import create_proxy_process, start_gateway_or_proxy
+from harness.failpoint_client import FailpointClient
+from harness.grpc_client import PUT, RANGE, GrpcClient
+from harness.member_process import MemberFactory
+from harness.process_cluster import call_member
+from tests.integration.operations.proxy.proxy_harness import (
+    create_proxy_process,
+    start_gateway_or_proxy,
+)
 from tests.interop.heavy_clients.deployment import build_heavyload
 
 pytestmark = pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Tests for the environment that `tests.harness.pytest_plugin` sets up."""
+"""Tests for the environment that `harness.pytest_plugin` sets up."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import sys
 import weakref
 from pathlib import Path
 
-from tests.harness.forkserver import ForkedProcess
-from tests.harness.free_ports import free_port
-from tests.harness.grpc_client import STATUS, GrpcClient
-from tests.harness.user_project import ROOT
+from harness.forkserver import ForkedProcess
+from harness.free_ports import free_port
+from harness.grpc_client import STATUS, GrpcClient
+from harness.user_project import ROOT
 
 
 def test_grpcio_starts_no_threads_in_a_forked_child() -> None:

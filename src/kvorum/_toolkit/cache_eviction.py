@@ -16,6 +16,7 @@ from typing import Final, NamedTuple, TypeAlias
 from kvorum._toolkit.cache_space import Footprint, Kind, Sample
 from kvorum._toolkit.large_values import MAX_SMALL_BYTES, delete_parts
 from kvorum._toolkit.layouts.cache import ENTRIES, get_end, get_size_key
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client import Delete, InvalidRequest, Key
 from kvorum.client.format_marker import FORMAT_KEY
 from kvorum.client.operations import transactions
@@ -23,7 +24,6 @@ from kvorum.client.operations.batches import MAX_TXN_OPS, is_oversized
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.plan import Plan
 from kvorum.client.rpc_methods import RANGE, RETRYABLE_TXN
-from kvorum.pb import etcdserverpb as pb
 
 _ROUNDS_PER_CLASS: Final = 8
 """A round takes the oldest eighth. A smaller part would be more exact, but each looks at all keys.

@@ -11,7 +11,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
+from kvorum._common.reserved_names import UNTIL_RESTORE_TTL
 from kvorum._toolkit.layouts.cache import ENTRIES, GENERATION, STORED_CACHE, delete_dependents
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client import Client, Condition, Delete, Entry, LeaseLost, Put
 from kvorum.client.format_marker import FORMAT_KEY, LaterFormat
 from kvorum.client.internal import get_view, read_shared
@@ -20,8 +22,6 @@ from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.shared_leases import derive_lease_id, grant_unless_exists
 from kvorum.client.plan import Plan
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, LEASE_REVOKE, RETRYABLE_TXN
-from kvorum.common.reserved_names import UNTIL_RESTORE_TTL
-from kvorum.pb import etcdserverpb as pb
 
 _MARKERS: Final = GENERATION.encode(), FORMAT_KEY.encode()
 

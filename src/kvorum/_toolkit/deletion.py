@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from itertools import groupby
 from typing import Final, TypeAlias
 
+from kvorum._common.key_ranges import get_prefix_range_end
 from kvorum._toolkit.once import Fence, HistoryLost
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable, convert_error
 from kvorum.client.namespace import key_to_bytes, key_to_str
@@ -21,7 +22,6 @@ from kvorum.client.plan import Plan
 from kvorum.client.results import CommitResult, Entry
 from kvorum.client.rpc_methods import RETRYABLE_TXN
 from kvorum.client.txn_ops import LESS, Condition, Delete, Get, Key, RangeCondition, Scan, TxnOp
-from kvorum.common.key_ranges import get_prefix_range_end
 
 _MAX_ATTEMPTS: Final = 3
 """To delete everything in one transaction, while others keep creating keys among these."""

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from time import monotonic
 
+from kvorum._wire.http2.core.grpc_headers import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client import Client, Unavailable, WatchEvent
 from kvorum.client.blocking.watch_stream import WatchStream
 from kvorum.client.internal import get_transport, get_view
 from kvorum.client.operations.watch import PROGRESS_MARKER, WatchBatch
 from kvorum.client.plan import DeadlineExceeded
-from kvorum.http2.core.grpc_headers import RpcError
-from kvorum.pb import etcdserverpb as pb
 
 
 class KeyWatch(WatchStream):

@@ -26,6 +26,7 @@ from secrets import token_hex
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from kvorum._common.stored_formats import LARGE_VALUES
 from kvorum._toolkit.space import (
     OVERHEAD_BYTES,
     Level,
@@ -34,6 +35,7 @@ from kvorum._toolkit.space import (
     plan_has_room,
     plan_settled_room,
 )
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client import CommitResult, Condition, Delete, Entry, Get, Key, Put, TxnOp
 from kvorum.client.errors import (
     Compacted,
@@ -49,8 +51,6 @@ from kvorum.client.operations import kv, transactions
 from kvorum.client.plan import Plan
 from kvorum.client.rpc_methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, RANGE, RETRYABLE_TXN
 from kvorum.client.txn_ops import Scan, Touch
-from kvorum.common.stored_formats import LARGE_VALUES
-from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from kvorum.client import AsyncClient, Client

@@ -14,6 +14,7 @@ from secrets import token_hex
 from time import monotonic
 from typing import Final
 
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.errors import (
     RESTORED_MESSAGE,
     AccessDenied,
@@ -31,7 +32,6 @@ from kvorum.client.plan import Plan
 from kvorum.client.results import CommitResult, Entry, StrOrBytes
 from kvorum.client.rpc_methods import RANGE, RETRYABLE_TXN
 from kvorum.client.txn_ops import Condition, Get, Key, Put, TxnOp
-from kvorum.pb import etcdserverpb as pb
 
 _MAX_REVISION_AGE_SECONDS: Final = 10.0
 """An older revision would mean more history to search, which may have been compacted."""

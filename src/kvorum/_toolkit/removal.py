@@ -9,7 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
+from kvorum._common.key_ranges import get_prefix_range_end
 from kvorum._toolkit.once import HistoryLost
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb.mvccpb import Event
 from kvorum.client import Delete, Entry, Error, OutcomeUnknown, TxnGuard
 from kvorum.client.errors import RESTORED_MESSAGE, convert_error
 from kvorum.client.namespace import key_to_bytes
@@ -18,9 +21,6 @@ from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.plan import Plan
 from kvorum.client.rpc_methods import RETRYABLE_TXN
 from kvorum.client.txn_ops import Scan
-from kvorum.common.key_ranges import get_prefix_range_end
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.mvccpb import Event
 
 
 def plan_removal(

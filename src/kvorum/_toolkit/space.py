@@ -24,6 +24,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.backoff import log
 from kvorum.client.errors import AccessDenied, Error, QuotaExceeded
 from kvorum.client.internal import get_view, run_plan
@@ -31,7 +32,6 @@ from kvorum.client.operations import kv, transactions
 from kvorum.client.plan import Endpoint, Plan, SleepStep
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, STATUS
 from kvorum.client.txn_ops import Get, Put
-from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from kvorum.client import Client

@@ -6,8 +6,8 @@ import logging
 from time import monotonic
 from typing import Final
 
+from kvorum._common.backoff import Backoff
 from kvorum.client.errors import Error, QuotaExceeded, Unavailable, convert_error
-from kvorum.common.backoff import Backoff
 
 log: Final = logging.getLogger("kvorum.client")
 

@@ -6,8 +6,8 @@ import errno
 import os
 from typing import Final
 
-from kvorum.common.status_codes import MEMORY_BUDGET_EXHAUSTED_MESSAGE, Code
-from kvorum.http2.core.grpc_headers import RpcError
+from kvorum._common.status_codes import MEMORY_BUDGET_EXHAUSTED_MESSAGE, Code
+from kvorum._wire.http2.core.grpc_headers import RpcError
 
 
 class Error(Exception):

@@ -15,10 +15,10 @@ from __future__ import annotations
 
 from typing import Final, TypeVar
 
+from kvorum._common.stored_formats import describe_later
 from kvorum.client.errors import InvalidRequest
 from kvorum.client.results import CommitResult
 from kvorum.client.txn_ops import Key
-from kvorum.common.stored_formats import describe_later
 
 T = TypeVar("T")
 

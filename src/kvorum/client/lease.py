@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
+from kvorum._common.clocks import boottime
 from kvorum.client.validation import check_seconds
-from kvorum.common.clocks import boottime
 
 
 def make_lease_id() -> int:

@@ -15,10 +15,10 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
+from kvorum._common.close_on_fork import fork_lock
+from kvorum._common.reserved_names import HOLDER_METADATA
+from kvorum._common.run_dir import HOLDERS_DIR, LEASE_COUNTER_BITS, get_holder_name
 from kvorum.client.plan import Metadata
-from kvorum.common.close_on_fork import fork_lock
-from kvorum.common.reserved_names import HOLDER_METADATA
-from kvorum.common.run_dir import HOLDERS_DIR, LEASE_COUNTER_BITS, get_holder_name
 
 _ID_BITS: Final = 62
 

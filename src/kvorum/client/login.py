@@ -10,17 +10,17 @@ import os
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from kvorum._common.backoff import Backoff
+from kvorum._common.status_codes import Code
+from kvorum._wire.http2.core.grpc_headers import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.errors import is_transient
 from kvorum.client.plan import DetachedStep, Endpoint, Metadata, Plan, RpcAttemptStep, SleepStep
 from kvorum.client.rpc_methods import AUTHENTICATE
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, ClientSettings
-from kvorum.common.backoff import Backoff
-from kvorum.common.status_codes import Code
-from kvorum.http2.core.grpc_headers import RpcError
-from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
-    from kvorum.net.urls import URL
+    from kvorum._wire.net.urls import URL
 
 _SLOW_LOGIN_SECONDS: Final = DEFAULT_TIMEOUT_SECONDS
 """How long other calls join a login, and how long it may take if the one before it timed out. With

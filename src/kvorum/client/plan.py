@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeAlias, Ty
 from kvorum.client.errors import is_connection_failure
 
 if TYPE_CHECKING:
-    from kvorum.http2.core.grpc_headers import RpcError
-    from kvorum.net.urls import URL
+    from kvorum._wire.http2.core.grpc_headers import RpcError
+    from kvorum._wire.net.urls import URL
 
 T = TypeVar("T")
 

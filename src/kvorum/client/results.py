@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
-    from kvorum.common.record_memory import Record
-    from kvorum.pb.mvccpb import KeyValue
+    from kvorum._common.record_memory import Record
+    from kvorum._wire.pb.mvccpb import KeyValue
 
     V = TypeVar("V", default=bytes)
     V_co = TypeVar("V_co", default=bytes, covariant=True)

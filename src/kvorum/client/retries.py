@@ -7,6 +7,10 @@ from contextlib import contextmanager
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
+from kvorum._common.backoff import Backoff
+from kvorum._common.status_codes import Code
+from kvorum._wire.http2.core.grpc_headers import RpcError
+from kvorum._wire.net.lookup import is_resolving
 from kvorum.client.errors import (
     INVALID_TOKEN_MESSAGES,
     TLS_ERROR_MARKER,
@@ -21,10 +25,6 @@ from kvorum.client.errors import (
 )
 from kvorum.client.plan import Endpoint, Plan, SleepStep
 from kvorum.client.rpc_methods import KEEP_ALIVE
-from kvorum.common.backoff import Backoff
-from kvorum.common.status_codes import Code
-from kvorum.http2.core.grpc_headers import RpcError
-from kvorum.net.lookup import is_resolving
 
 if TYPE_CHECKING:
     from kvorum.client.login import Token

@@ -6,9 +6,9 @@ import json
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
+from kvorum._common.stored_formats import EVERY
 from kvorum.client.backoff import get_retry_delay
 from kvorum.client.format_marker import LaterFormat
-from kvorum.common.stored_formats import EVERY
 
 MAX_ATTEMPTS: Final = 3
 """After this many, a run is given up once the next one is due."""

@@ -10,6 +10,10 @@ from contextvars import ContextVar
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
+from kvorum._common.status_codes import Code
+from kvorum._wire.http2.core.grpc_headers import RpcError
+from kvorum._wire.http2.core.limits import Limits
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.errors import INVALID_TOKEN_MESSAGES, InvalidRequest, Unavailable
 from kvorum.client.lease import Lease, make_lease_id
 from kvorum.client.login import Authenticator, Token
@@ -26,18 +30,14 @@ from kvorum.client.retries import MIN_ATTEMPT_SECONDS, RetryState
 from kvorum.client.rpc_methods import AUTH_STATUS, KEEP_ALIVE, MEMBER_LIST, WATCH, RpcMethod
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS, ClientSettings, parse_endpoint
 from kvorum.client.timeline import Timeline, is_linearizable
-from kvorum.common.status_codes import Code
-from kvorum.http2.core.grpc_headers import RpcError
-from kvorum.http2.core.limits import Limits
-from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
+    from kvorum._wire.http2.client.calls import StreamCall
+    from kvorum._wire.net.urls import URL
     from kvorum.client.lease_holder import LeaseHolder
     from kvorum.client.shared_records import SharedRead, SharedRecords
-    from kvorum.http2.client.calls import StreamCall
-    from kvorum.net.urls import URL
 
 M = TypeVar("M")
 

@@ -8,9 +8,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from kvorum.client import validation
-from kvorum.client.errors import InvalidRequest
-from kvorum.common.member_env_file import (
+from kvorum._common.member_env_file import (
     CLIENT_ENV_FILE,
     DIR_ENV_VAR,
     MEMBERS_VARIABLE,
@@ -19,13 +17,15 @@ from kvorum.common.member_env_file import (
     read_env_file_or_empty,
     read_member_client_env,
 )
-from kvorum.common.run_dir import RUN_DIR, check_run_dir
-from kvorum.net.urls import URL
+from kvorum._common.run_dir import RUN_DIR, check_run_dir
+from kvorum._wire.net.urls import URL
+from kvorum.client import validation
+from kvorum.client.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from ssl import SSLContext
 
-    from kvorum.net.tls_credentials import TlsCredentials
+    from kvorum._wire.net.tls_credentials import TlsCredentials
 
 StrPath: TypeAlias = str | os.PathLike[str]
 
@@ -351,9 +351,9 @@ def _build_credentials(
     # Imported only when needed: Python's ssl module alone takes more than 10 ms.
     from ssl import SSLContext
 
+    from kvorum._wire.net.tls.config import TlsConfig, TlsConfigError
+    from kvorum._wire.net.tls_credentials import SslContextCredentials
     from kvorum.client.tls_credentials import ReloadingTlsCredentials
-    from kvorum.net.tls.config import TlsConfig, TlsConfigError
-    from kvorum.net.tls_credentials import SslContextCredentials
 
     if tls is not None:
         if not isinstance(tls, SSLContext):

@@ -18,9 +18,8 @@ from time import monotonic
 from typing import Any, Final, TypeAlias
 from weakref import WeakSet
 
-from kvorum.client.timeline import Timeline
-from kvorum.common.clocks import boottime
-from kvorum.common.record_memory import (
+from kvorum._common.clocks import boottime
+from kvorum._common.record_memory import (
     CLUSTER_ID,
     MEMORY_BYTES,
     VALID_UNTIL,
@@ -29,7 +28,8 @@ from kvorum.common.record_memory import (
     get_memory_socket,
     make_greeting,
 )
-from kvorum.net.unix_sockets import shorten_socket_path
+from kvorum._wire.net.unix_sockets import shorten_socket_path
+from kvorum.client.timeline import Timeline
 
 SharedRead: TypeAlias = tuple[int, int, list[Record]]
 """The cluster's ID, its current revision, and the record of each key at that revision."""

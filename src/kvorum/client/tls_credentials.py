@@ -6,8 +6,8 @@ import ssl
 from contextlib import suppress
 from typing import Final
 
-from kvorum.net.tls.config import TlsConfigError
-from kvorum.net.tls_credentials import TlsCredentials
+from kvorum._wire.net.tls.config import TlsConfigError
+from kvorum._wire.net.tls_credentials import TlsCredentials
 
 _TLS_ERROR_HINTS: Final = {
     "CERTIFICATE_REQUIRED": "the server requires a client certificate: pass cert= and key=",

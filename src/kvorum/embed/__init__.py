@@ -35,8 +35,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from kvorum.config import ServerConfig
-    from kvorum.embed.app.api import (
+    from kvorum._hosting.assembly.background_member import BackgroundMember, run, start
+    from kvorum._hosting.assembly.member import Member
+    from kvorum._hosting.assembly.member_config import config
+    from kvorum._member.config import ServerConfig
+    from kvorum.embed.api import (
         AsyncInstanceClient,
         InstanceClient,
         join,
@@ -44,28 +47,25 @@ if TYPE_CHECKING:
         local,
         local_async,
     )
-    from kvorum.embed.background_member import BackgroundMember, run, start
     from kvorum.embed.logging_bridge import log_to
-    from kvorum.embed.member import Member
-    from kvorum.embed.member_config import config
 else:
     # Names are imported at their first use. An application that calls `join` does not need the
     # server, which takes three times as long to import as the client, and a member does not need
     # `join`.
     _LAZY_EXPORTS = {
-        "AsyncInstanceClient": "embed.app.api",
-        "BackgroundMember": "embed.background_member",
-        "InstanceClient": "embed.app.api",
-        "Member": "embed.member",
-        "ServerConfig": "config",
-        "config": "embed.member_config",
-        "join": "embed.app.api",
-        "join_async": "embed.app.api",
-        "local": "embed.app.api",
-        "local_async": "embed.app.api",
+        "AsyncInstanceClient": "embed.api",
+        "BackgroundMember": "_hosting.assembly.background_member",
+        "InstanceClient": "embed.api",
+        "Member": "_hosting.assembly.member",
+        "ServerConfig": "_member.config",
+        "config": "_hosting.assembly.member_config",
+        "join": "embed.api",
+        "join_async": "embed.api",
+        "local": "embed.api",
+        "local_async": "embed.api",
         "log_to": "embed.logging_bridge",
-        "run": "embed.background_member",
-        "start": "embed.background_member",
+        "run": "_hosting.assembly.background_member",
+        "start": "_hosting.assembly.background_member",
     }
 
     def __getattr__(name):

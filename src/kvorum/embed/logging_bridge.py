@@ -6,7 +6,7 @@ import json
 import logging
 from typing import Final
 
-from kvorum.common import log
+from kvorum._common import log
 
 _LEVELS: Final = logging.getLevelNamesMapping()
 

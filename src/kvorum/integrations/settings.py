@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar, overload
 
+from kvorum._common.clocks import boottime
 from kvorum._toolkit.live_value import LiveValue, follow
 from kvorum._toolkit.lowlevel import check_callback
 from kvorum.client import (
@@ -16,7 +17,6 @@ from kvorum.client import (
     InvalidValue,
     ManagedResource,
 )
-from kvorum.common.clocks import boottime
 from kvorum.integrations._unknown_fields import find_unknown_fields
 
 T = TypeVar("T")

@@ -18,17 +18,17 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qsl, quote, unquote
 
 from kvorum import embed
-from kvorum._toolkit.lowlevel import get_view, is_closed
-from kvorum.client import AsyncClient, Client, InvalidRequest, Unavailable
-from kvorum.common.member_env_file import (
+from kvorum._common.member_env_file import (
     CLIENT_ENV_FILE,
     MEMBERS_VARIABLE,
     DirectoryMode,
     find_directory_mode,
     read_env_file,
 )
-from kvorum.common.run_dir import check_owner
-from kvorum.embed.app.api import find_joined_client, get_data_dir
+from kvorum._common.run_dir import check_owner
+from kvorum._toolkit.lowlevel import get_view, is_closed
+from kvorum.client import AsyncClient, Client, InvalidRequest, Unavailable
+from kvorum.embed.api import find_joined_client, get_data_dir
 from kvorum.integrations._scheduler_utils import connect_with_prefix
 
 Store: TypeAlias = "str | os.PathLike[str] | Client[Any] | AsyncClient[Any] | None"

@@ -26,7 +26,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final, NoReturn
 
-from kvorum.common.current_process import pause_gc_then_freeze
+from kvorum._common.current_process import pause_gc_then_freeze
 
 PARENT_POLL_SECONDS: Final = 1.0
 """Interval between checks that the test process still exists. Its exit usually closes the socket,
@@ -68,7 +68,7 @@ def _preload_and_warm_up(directory: str) -> None:
         # Without this function, a log only takes the space that it fills, instead of 128 MB.
         del os.posix_fallocate
     with pause_gc_then_freeze():
-        from kvorum.daemon import process_setup
+        from kvorum._hosting.daemon import process_setup
         from kvorum.testing import forked_member_main  # noqa: F401 - for the forks
     process_setup.prepare_process()
     warm_up(directory)

@@ -19,7 +19,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any, Final
 
-from kvorum.common.interpreter import start_python
+from kvorum._common.interpreter import start_python
 
 RESPONSE_TIMEOUT_SECONDS: Final = 60.0
 """Seconds to wait for a response. Even on an overloaded machine, none arrives after that."""

@@ -10,12 +10,12 @@ import socket
 from collections.abc import Callable
 from typing import Any, Final, NoReturn
 
-from kvorum.common import errors, failpoint
-from kvorum.common.log import get_logger
-from kvorum.config import make_config
+from kvorum._common import errors, failpoint
+from kvorum._common.log import get_logger
+from kvorum._member.config import make_config
+from kvorum._member.server.consensus.proposer import CallbackCaller
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.embed import Member
-from kvorum.member.server.consensus.proposer import CallbackCaller
-from kvorum.pb import etcdserverpb as pb
 from kvorum.testing.network_partition import PartitionableEventLoop
 
 DISK_FAILPOINTS: Final = ("walBeforeSync", "beforeCommit")

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 from kvorum.testing.fork_server_client import ForkedMemberProcess, ForkServerClient, MemberError
 
 if TYPE_CHECKING:
-    from kvorum.config.typed_kwargs import Settings
+    from kvorum._member.config.typed_kwargs import Settings
 
 HOST: Final = "127.0.0.1"
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import uvloop
 
-from kvorum.config import ServerConfig
+from kvorum._member.config import ServerConfig
 
 
 class PartitionableEventLoop(uvloop.Loop):

@@ -7,8 +7,8 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvorum.pb import authpb
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import authpb
+from kvorum._wire.pb import etcdserverpb as pb
 
 PASSWORD: Final = "pw"
 READ, WRITE, READWRITE = (

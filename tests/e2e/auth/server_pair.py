@@ -9,16 +9,16 @@ from typing import Any, Final
 
 import grpc
 
-from kvorum.bolt.reader import BoltFile
-from kvorum.member.api.method_table import METHODS, StreamingKind
-from kvorum.pb import authpb
-from kvorum.pb import etcdserverpb as pb
+from harness.certificates import CertificateAuthority
+from harness.grpc_client import GrpcClient, RpcResult
+from harness.member_process import MemberFactory, MemberProcess
+from harness.process_cluster import start_members
+from harness.server_binaries import get_etcd_major_minor
+from kvorum._member.api.method_table import METHODS, StreamingKind
+from kvorum._wire.bolt.reader import BoltFile
+from kvorum._wire.pb import authpb
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.e2e.auth.request_generator import PASSWORD, USER_PERMISSIONS, USERS, RequestWithCaller
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.grpc_client import GrpcClient, RpcResult
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.process_cluster import start_members
-from tests.harness.server_binaries import get_etcd_major_minor
 
 SERVER_FLAGS: Final = ["--bcrypt-cost=4", "--unsafe-no-fsync", "--log-level=error"]
 _AUTH_PREFIX: Final = "/etcdserverpb.Auth/"

@@ -21,25 +21,25 @@ from typing import Final
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.config import parse_urls
-from kvorum.member.peer.http_client import HttpClient
-from kvorum.net.dialer import Dialer
-from kvorum.net.tls.config import TlsConfig
-from kvorum.net.tls_credentials import TlsCredentials
-from tests.harness.auth_enabled_member import auth_rpc, run_member_with_auth
-from tests.harness.certificates import CertificateAuthority, write_atomically
-from tests.harness.embedded_member import (
+from harness.auth_enabled_member import auth_rpc, run_member_with_auth
+from harness.certificates import CertificateAuthority, write_atomically
+from harness.embedded_member import (
     async_test,
     make_member_config,
     run_member_with_config,
     to_grpc_status,
 )
-from tests.harness.free_ports import free_port
-from tests.harness.grpc_client import PUT, RANGE
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.user_project import ROOT
-from tests.integration.net.tls.test_member_listeners import make_mtls_config, run_member
+from harness.free_ports import free_port
+from harness.grpc_client import PUT, RANGE
+from harness.polling import HANG_SECONDS
+from harness.user_project import ROOT
+from kvorum._common import errors
+from kvorum._member.config import parse_urls
+from kvorum._member.peer.http_client import HttpClient
+from kvorum._wire.net.dialer import Dialer
+from kvorum._wire.net.tls.config import TlsConfig
+from kvorum._wire.net.tls_credentials import TlsCredentials
+from tests.integration.wire.net.tls.test_member_listeners import make_mtls_config, run_member
 
 pytestmark = pytest.mark.realtime
 

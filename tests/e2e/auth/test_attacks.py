@@ -9,21 +9,15 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.errors import Code
-from kvorum.member.server.authn import password_hashing
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
-from tests.e2e.auth.request_generator import PASSWORD, READ, READWRITE, WRITE
-from tests.harness.async_runner import poll_until
-from tests.harness.auth_enabled_member import (
+from harness.async_runner import poll_until
+from harness.auth_enabled_member import (
     FAST_AUTH_SETTINGS,
     FULL_ACCESS,
     AuthEnabledMember,
     auth_rpc,
     run_member_with_auth,
 )
-from tests.harness.embedded_member import (
+from harness.embedded_member import (
     MemberClient,
     async_test,
     make_member_config,
@@ -33,7 +27,7 @@ from tests.harness.embedded_member import (
     txn_op,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     COMPACT,
     DELETE_RANGE,
     KEEP_ALIVE_PATH,
@@ -46,6 +40,12 @@ from tests.harness.grpc_client import (
     TXN,
     WATCH_PATH,
 )
+from kvorum._common import errors
+from kvorum._common.errors import Code
+from kvorum._member.server.authn import password_hashing
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
+from tests.e2e.auth.request_generator import PASSWORD, READ, READWRITE, WRITE
 
 pytestmark = pytest.mark.realtime
 

@@ -12,20 +12,20 @@ from typing import Any, Final
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.errors import Code
-from kvorum.http2.core import RpcError
-from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
-from kvorum.member.api.http.service import HttpService
-from kvorum.member.api.method_table import METHODS, MethodAccessLevel, StreamingKind
-from kvorum.pb import authpb, healthpb, insightpb
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import v3electionpb as electionpb
-from kvorum.pb import v3lockpb as lockpb
-from tests.harness.auth_enabled_member import AuthEnabledMember, run_member_with_auth
-from tests.harness.embedded_member import MemberClient, async_test, read_stream_message
-from tests.harness.grpc_client import LEASE_GRANT, PUT
-from tests.harness.polling import HANG_SECONDS
+from harness.auth_enabled_member import AuthEnabledMember, run_member_with_auth
+from harness.embedded_member import MemberClient, async_test, read_stream_message
+from harness.grpc_client import LEASE_GRANT, PUT
+from harness.polling import HANG_SECONDS
+from kvorum._common import errors
+from kvorum._common.errors import Code
+from kvorum._member.api.http.service import HttpService
+from kvorum._member.api.method_table import METHODS, MethodAccessLevel, StreamingKind
+from kvorum._wire.http2.core import RpcError
+from kvorum._wire.http2.server.http_messages import HttpRequest, HttpResponse
+from kvorum._wire.pb import authpb, healthpb, insightpb
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import v3electionpb as electionpb
+from kvorum._wire.pb import v3lockpb as lockpb
 
 pytestmark = pytest.mark.realtime
 

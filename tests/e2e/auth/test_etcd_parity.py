@@ -17,7 +17,11 @@ from typing import Final
 import grpc
 import jwt
 
-from kvorum.common import errors
+from harness.certificates import CertificateAuthority
+from harness.grpc_client import HASH_KV, RpcResult
+from harness.member_process import MemberFactory
+from harness.server_binaries import EtcdBinaries
+from kvorum._common import errors
 from tests.e2e.auth.request_generator import (
     USER_PERMISSIONS,
     RandomAuthRequestGenerator,
@@ -29,10 +33,6 @@ from tests.e2e.auth.server_pair import (
     normalize_response,
     start_server_pair,
 )
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.grpc_client import HASH_KV, RpcResult
-from tests.harness.member_process import MemberFactory
-from tests.harness.server_binaries import EtcdBinaries
 
 CASE_COUNT: Final = int(os.environ.get("KVORUM_DIFF_STEPS") or 1_500)
 JWT_SECRET: Final = b"a secret of at least thirty-two bytes"

@@ -12,8 +12,11 @@ from typing import Any, Final
 import pytest
 from google.protobuf.json_format import MessageToJson
 
-from kvorum.member.api.method_table import METHODS
-from kvorum.member.peer.http_handler import PeerHttpHandler
+from harness.auth_enabled_member import AuthEnabledMember, run_member_with_auth
+from harness.embedded_member import async_test
+from harness.polling import HANG_SECONDS
+from kvorum._member.api.method_table import METHODS
+from kvorum._member.peer.http_handler import PeerHttpHandler
 from tests.e2e.auth.test_endpoints_reject_unauthorized import (
     FORBIDDEN_REQUESTS,
     PUBLIC_METHODS,
@@ -23,9 +26,6 @@ from tests.e2e.auth.test_endpoints_reject_unauthorized import (
     short_method_name,
     write_secret_key,
 )
-from tests.harness.auth_enabled_member import AuthEnabledMember, run_member_with_auth
-from tests.harness.embedded_member import async_test
-from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.realtime
 

@@ -7,22 +7,22 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import Principal
-from kvorum.http2.core import RpcError
-from kvorum.member.auth.tokens import TokenProvider
-from kvorum.member.server import server as server_module
-from kvorum.member.server.authn.token_provider import ReloadingTokenProvider
-from kvorum.member.server.errors import StartError
-from tests.harness.auth_enabled_member import run_member_with_auth
-from tests.harness.certificates import write_atomically
-from tests.harness.embedded_member import (
+from harness.auth_enabled_member import run_member_with_auth
+from harness.certificates import write_atomically
+from harness.embedded_member import (
     MemberClient,
     async_test,
     make_member_config,
     to_grpc_status,
 )
-from tests.harness.grpc_client import PUT, RANGE
+from harness.grpc_client import PUT, RANGE
+from kvorum._common import errors
+from kvorum._common.types import Principal
+from kvorum._member.auth.tokens import TokenProvider
+from kvorum._member.server import server as server_module
+from kvorum._member.server.authn.token_provider import ReloadingTokenProvider
+from kvorum._member.server.errors import StartError
+from kvorum._wire.http2.core import RpcError
 
 pytestmark = pytest.mark.realtime
 

@@ -16,15 +16,27 @@ from unittest.mock import Mock
 import pytest
 
 import kvorum
-from kvorum.common.errors import Code
+from harness.async_grpc_client import GrpcChannel
+from harness.async_runner import async_test, poll_until
+from harness.certificates import CertificateAuthority
+from harness.embedded_member import (
+    make_inprocess_member,
+    make_member_config,
+    read_stream_message,
+    wait_for_stream_end,
+)
+from harness.free_ports import free_port
+from harness.inprocess_cluster import run_inprocess_cluster
+from harness.member_process import MemberFactory
+from kvorum._common.errors import Code
+from kvorum._member.api.rpc.watch import WatchService
+from kvorum._member.server.responses import chunked_reads
+from kvorum._wire.http2.core import RpcError
+from kvorum._wire.net.tls_credentials import TlsConfig, TlsCredentials
+from kvorum._wire.net.urls import parse_urls
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.embed import Member
-from kvorum.http2.core import RpcError
 from kvorum.integrations.settings import live
-from kvorum.member.api.rpc.watch import WatchService
-from kvorum.member.server.responses import chunked_reads
-from kvorum.net.tls_credentials import TlsConfig, TlsCredentials
-from kvorum.net.urls import parse_urls
-from kvorum.pb import etcdserverpb as pb
 from tests.e2e.auth.permission_changes import (
     CHANGES,
     DENIED,
@@ -43,22 +55,14 @@ from tests.e2e.auth.permission_changes import (
     revoke_role,
 )
 from tests.e2e.auth.request_generator import PASSWORD
-from tests.harness.async_grpc_client import GrpcChannel
-from tests.harness.async_runner import async_test, poll_until
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.embedded_member import (
-    make_inprocess_member,
-    make_member_config,
-    read_stream_message,
-    wait_for_stream_end,
-)
-from tests.harness.free_ports import free_port
-from tests.harness.inprocess_cluster import run_inprocess_cluster
-from tests.harness.member_process import MemberFactory
 from tests.integration.member.api.gateway import test_streams as gateway
 from tests.integration.member.api.gateway.test_websocket_framing import TEXT, build_client_frame
 from tests.integration.member.cluster import test_snapshot_catchup as catchup
-from tests.integration.proxy.proxy_harness import RPCS_BY_NAME, WatchStream, create_proxy_process
+from tests.integration.operations.proxy.proxy_harness import (
+    RPCS_BY_NAME,
+    WatchStream,
+    create_proxy_process,
+)
 
 pytestmark = pytest.mark.realtime
 

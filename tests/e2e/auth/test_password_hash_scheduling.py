@@ -10,9 +10,9 @@ from threading import Event
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.member.server.authn.password_hashing import PasswordHasher
-from tests.harness.async_runner import async_test
+from harness.async_runner import async_test
+from kvorum._common import errors
+from kvorum._member.server.authn.password_hashing import PasswordHasher
 
 CPU_COUNT = os.cpu_count() or 1
 

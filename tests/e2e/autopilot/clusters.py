@@ -7,11 +7,11 @@ import re
 import subprocess
 from collections.abc import Sequence
 
-from kvorum.pb import insightpb
-from tests.harness.grpc_client import ALARM, PUT, GrpcClient, RpcFailedError, RpcMethod
-from tests.harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import call_with_retry, sort_leader_first, start_cluster
+from harness.grpc_client import ALARM, PUT, GrpcClient, RpcFailedError, RpcMethod
+from harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import call_with_retry, sort_leader_first, start_cluster
+from kvorum._wire.pb import insightpb
 
 MIB = 1 << 20
 EVENTS = RpcMethod("/insightpb.Insight/Events", insightpb.EventsRequest, insightpb.EventsResponse)

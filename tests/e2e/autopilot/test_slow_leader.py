@@ -9,10 +9,10 @@ from collections.abc import Iterator
 import pytest
 
 from bench.slow_disk import SlowDisk
+from harness.grpc_client import PUT, STATUS, GrpcClient
+from harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
+from harness.process_cluster import call_member, sort_leader_first, start_cluster
 from tests.e2e.autopilot.clusters import count_actions
-from tests.harness.grpc_client import PUT, STATUS, GrpcClient
-from tests.harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
-from tests.harness.process_cluster import call_member, sort_leader_first, start_cluster
 
 pytestmark = pytest.mark.long
 

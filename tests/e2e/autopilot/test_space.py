@@ -11,9 +11,25 @@ from pathlib import Path
 
 import pytest
 
+from harness.grpc_client import DELETE_RANGE, PUT, RANGE, STATUS, WATCH_PATH, GrpcClient
+from harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import (
+    assert_same_state,
+    call_member,
+    join_cluster,
+    move_leader,
+    start_cluster,
+)
+from harness.server_binaries import EtcdBinaries
+from harness.simulated_hosts import SimulatedHostFactory
+from kvorum._operations.sidecar.insight.rules.autopilot import (
+    LIVE_DATA,
+    RECENT_HISTORY,
+    UNARCHIVED_HISTORY,
+)
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client import Error
-from kvorum.pb import etcdserverpb as pb
-from kvorum.sidecar.insight.rules.autopilot import LIVE_DATA, RECENT_HISTORY, UNARCHIVED_HISTORY
 from tests.e2e.autopilot.clusters import (
     AUTOPILOT_FLAGS,
     MIB,
@@ -26,18 +42,6 @@ from tests.e2e.autopilot.clusters import (
     wait_for_event,
     wait_for_recovery,
 )
-from tests.harness.grpc_client import DELETE_RANGE, PUT, RANGE, STATUS, WATCH_PATH, GrpcClient
-from tests.harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import (
-    assert_same_state,
-    call_member,
-    join_cluster,
-    move_leader,
-    start_cluster,
-)
-from tests.harness.server_binaries import EtcdBinaries
-from tests.harness.simulated_hosts import SimulatedHostFactory
 
 SMALL_QUOTA_FLAG = f"--quota-backend-bytes={8 * MIB}"
 
@@ -176,7 +180,9 @@ def kill_sidecar(member: MemberProcess) -> None:
     pid = member.process.pid
     children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     [sidecar] = [
-        id for id in children if "kvorum.sidecar" in Path(f"/proc/{id}/cmdline").read_text()
+        id
+        for id in children
+        if "kvorum._operations.sidecar" in Path(f"/proc/{id}/cmdline").read_text()
     ]
     os.kill(int(sidecar), signal.SIGKILL)
 

@@ -11,12 +11,12 @@ from itertools import count
 from math import inf
 from typing import Any, Final, NamedTuple, TypeVar
 
+from harness.grpc_client import LEASE_GRANT, LEASE_REVOKE, PUT, RpcMethod
+from harness.grpc_client import GrpcClient as RpcClient
+from harness.polling import wait_for
+from harness.random_seeds import make_rng
 from kvorum.client import Client
 from kvorum.client.errors import Error
-from tests.harness.grpc_client import LEASE_GRANT, LEASE_REVOKE, PUT, RpcMethod
-from tests.harness.grpc_client import GrpcClient as RpcClient
-from tests.harness.polling import wait_for
-from tests.harness.random_seeds import make_rng
 
 FAILOVER_TOLERANCE_SECONDS: Final = 60
 """While backups are failing over to another member, the leases and auth data in a backup are

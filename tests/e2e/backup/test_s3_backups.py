@@ -15,9 +15,17 @@ from typing import Final
 import grpc
 import pytest
 
-from kvorum.backup.object_names import BackupObject, BackupObjectKind, format_time
+from harness.member_process import FAST_ELECTION_FLAGS, MemberFactory
+from harness.member_process import MemberProcess as Server
+from harness.polling import HANG_SECONDS, wait_for
+from harness.s3_server import (
+    ProxiedS3Bucket,
+    run_in_background,
+)
+from harness.server_binaries import EtcdBinaries
+from kvorum._operations.backup.object_names import BackupObject, BackupObjectKind, format_time
+from kvorum._wire.pb import insightpb, mvccpb
 from kvorum.client import Client
-from kvorum.pb import insightpb, mvccpb
 from kvorum.testing import Cluster, Factory, Member
 from tests.e2e.backup.history_oracle import (
     KeyspaceState,
@@ -25,15 +33,7 @@ from tests.e2e.backup.history_oracle import (
     find_certainly_existing,
     find_possibly_existing,
 )
-from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory
-from tests.harness.member_process import MemberProcess as Server
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.s3_server import (
-    ProxiedS3Bucket,
-    run_in_background,
-)
-from tests.harness.server_binaries import EtcdBinaries
-from tests.integration.backup.archive_fixture import ArchiveFixture
+from tests.integration.operations.backup.archive_fixture import ArchiveFixture
 
 SAMPLED_REVISION_COUNT: Final = 20
 KVORUMCTL, KVORUMUTL = (Path(sys.executable).parent / name for name in ("kvorumctl", "kvorumutl"))

@@ -4,16 +4,16 @@ from pathlib import Path
 
 import pytest
 
-from kvorum import embed
-from tests.e2e.celery.workers import Site, SiteFactory
-from tests.e2e.local.stores import Machine
-from tests.harness.server_fixtures import (  # noqa: F401
+from harness.server_fixtures import (  # noqa: F401
     shared_server_etcd35,
     shared_server_etcd37,
     shared_server_factory,
     shared_server_kvorum,
     store,
 )
+from kvorum import embed
+from tests.e2e.celery.workers import Site, SiteFactory
+from tests.e2e.local.stores import Machine
 
 
 @pytest.fixture

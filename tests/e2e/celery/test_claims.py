@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 from celery.exceptions import NotRegistered
 
+from harness.member_process import MemberFactory
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import Delete, Put
 from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum.testing import Factory
 from tests.e2e.celery.workers import Site, SiteFactory, signal_worker, stop_warmly
-from tests.harness.member_process import MemberFactory
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 TTL = 2
 RESTORE_FLAGS = ("--name=", "--data-dir=", "--initial-cluster=", "--initial-advertise-peer-urls=")

@@ -19,11 +19,11 @@ from uuid import uuid4
 
 import pytest
 
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import Client
 from tests.e2e.celery.workers import signal_worker
 from tests.e2e.local.stores import Machine, read_line
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 DATABASE = {
     "ENGINE": "django.db.backends.sqlite3",

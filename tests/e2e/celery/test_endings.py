@@ -13,11 +13,11 @@ import pytest
 from celery import chord
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum.testing import Factory
 from tests.e2e.celery.test_claims import count_starts, release, wait_for_start
 from tests.e2e.celery.test_sending import QUOTA, fill, free
 from tests.e2e.celery.workers import Site, SiteFactory
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 LIMIT = 8
 """In seconds. It includes the time that it takes to fill the store."""

@@ -26,6 +26,8 @@ from typing import Any
 import pytest
 from celery.exceptions import WorkerLostError
 
+from harness.polling import HANG_SECONDS, wait_for
+from harness.random_seeds import make_rng
 from kvorum import Client, Compacted, Error, QuotaExceeded, embed
 from kvorum._toolkit import space
 from kvorum.integrations.celery.conf import get_beat_ttl, get_worker_ttl
@@ -33,8 +35,6 @@ from kvorum.testing import Cluster, Factory
 from tests.e2e.celery.workers import Site, signal_worker, stop_warmly
 from tests.e2e.local.stores import OPEN, Machine, kill
 from tests.e2e.up.writer_processes import find_child_pids, send_signal
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.random_seeds import make_rng
 
 SHORT_TTL, WORKERS, BEATS, BATCH_SECONDS = 5, 2, 2, 2
 QUOTA_BYTES, FILLER_BYTES = 32 << 20, 200_000

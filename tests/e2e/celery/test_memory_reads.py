@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
+from harness.polling import HANG_SECONDS
 from tests.e2e.local.memory.probes import from_memory
-from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux shares the memory")
 

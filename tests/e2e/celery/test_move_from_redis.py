@@ -15,14 +15,14 @@ from unittest.mock import patch
 
 import pytest
 
+from harness.doc_example_runner import STORE_DIRECTORY, extract_doc_examples
+from harness.polling import HANG_SECONDS, wait_for
+from harness.prerequisites import require_prerequisite
+from harness.user_project import ROOT
 from kvorum import InvalidRequest, Unavailable
 from kvorum.integrations.stores import connect
 from tests.e2e.local.stores import Machine, kill
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
-from tests.harness.doc_example_runner import STORE_DIRECTORY, extract_doc_examples
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.user_project import ROOT
 
 PAGE = ROOT / "docs/integrations/redis.md"
 SECONDS = 3 * HANG_SECONDS
@@ -224,7 +224,7 @@ def test_project_moves_to_one_machine_and_then_to_three(machine: Machine) -> Non
 
 def find_members(machine: Machine, host: Host) -> list[int]:
     """Return the member of the host's service, and those of ``embed.local`` on any host."""
-    members = machine.find_members("kvorum.autocluster")
+    members = machine.find_members("autocluster")
     own = [pid for pid in members if Path(f"/proc/{pid}/cwd").resolve() == host.home]
     return own + machine.find_members()
 

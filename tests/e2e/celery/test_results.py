@@ -9,11 +9,11 @@ from celery import chord
 from celery.exceptions import ChordError
 from kombu.exceptions import EncodeError
 
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import InvalidRequest
 from tests.e2e.celery.workers import SiteFactory
 from tests.e2e.local.stores import Machine
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 LIMIT = 32 << 20
 

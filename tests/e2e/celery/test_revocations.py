@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from harness.polling import HANG_SECONDS, wait_for
 from tests.e2e.celery.workers import SiteFactory, stop_warmly
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 
 @pytest.mark.parametrize("pool", ["prefork", "solo"])

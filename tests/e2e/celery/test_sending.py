@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 from kombu.exceptions import OperationalError
 
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import InvalidRequest, QuotaExceeded
 from kvorum._toolkit.space import Level, get_usage
 from kvorum.testing import Factory
 from tests.e2e.celery.sending_tasks import add_queues
 from tests.e2e.celery.workers import Site, SiteFactory
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 QUOTA = 16 << 20
 

@@ -8,11 +8,11 @@ import pytest
 from celery import chord
 from celery.exceptions import ChordError, WorkerLostError
 
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import Delete
 from kvorum._toolkit.task_queue.tickets import Ticket
 from tests.e2e.celery.test_claims import count_starts, release
 from tests.e2e.celery.workers import Site, SiteFactory, signal_worker
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 
 def list_set_aside(site: Site) -> list[Ticket]:

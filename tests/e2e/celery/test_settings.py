@@ -10,10 +10,10 @@ from pathlib import Path
 import celery
 import pytest
 
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS
 from tests.e2e.celery.workers import SiteFactory, signal_worker
 from tests.e2e.local.stores import Machine
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS
 
 APPLICATION = """
 import os, signal

@@ -12,6 +12,12 @@ from unittest.mock import patch
 import pytest
 from celery import Celery, chord
 
+from harness.certificates import CertificateAuthority
+from harness.flaky_proxy import FlakyProxy
+from harness.free_ports import free_port
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS, LONG_TTL
+from harness.random_seeds import make_rng
 from kvorum import Client, OutcomeUnknown, Put
 from kvorum.client.operations import transactions
 from kvorum.integrations.celery import configure
@@ -19,12 +25,6 @@ from kvorum.integrations.celery.backend.chords import Chord
 from kvorum.integrations.celery.store import get_shared_client
 from kvorum.testing import Factory
 from tests.e2e.celery.workers import Site, SiteFactory, stop_warmly
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.flaky_proxy import FlakyProxy
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS, LONG_TTL
-from tests.harness.random_seeds import make_rng
 
 
 def run_chord(site: Site, parts: int) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.polling import HANG_SECONDS
 from tests.e2e.celery.workers import Site, SiteFactory
-from tests.harness.polling import HANG_SECONDS
 
 _LATE_MODULE = """
 from tasks import app

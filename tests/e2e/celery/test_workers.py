@@ -13,10 +13,10 @@ import pytest
 from celery import chord, group
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded
 
+from harness.polling import HANG_SECONDS, LONG_TTL, wait_for
 from kvorum import QuotaExceeded
 from kvorum.testing import Factory
 from tests.e2e.celery.workers import SiteFactory, signal_worker, stop_warmly
-from tests.harness.polling import HANG_SECONDS, LONG_TTL, wait_for
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])

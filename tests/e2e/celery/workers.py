@@ -15,10 +15,10 @@ from typing import Any
 
 from celery import Celery
 
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum.integrations.celery import configure
 from kvorum.integrations.celery.store import get_shared_client
 from tests.e2e.local.stores import Machine
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 
 class Site:

@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from harness.free_ports import free_port
+from harness.grpc_client import HASH_KV, RANGE, STATUS
+from harness.network_namespaces import NamespaceNetwork
+from harness.server_binaries import get_etcd_major_minor
 from tests.e2e.chaos.chaos_member import ChaosMember
-from tests.harness.free_ports import free_port
-from tests.harness.grpc_client import HASH_KV, RANGE, STATUS
-from tests.harness.network_namespaces import NamespaceNetwork
-from tests.harness.server_binaries import get_etcd_major_minor
 
 HEARTBEAT_INTERVAL_SECONDS = 0.1
 ELECTION_TIMEOUT_SECONDS = 1.0

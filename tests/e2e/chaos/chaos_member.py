@@ -10,14 +10,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from kvorum.common.errors import Code
-from kvorum.http2.core import RpcError
+from harness.async_grpc_client import GrpcChannel
+from harness.grpc_client import RpcMethod
+from harness.member_process import MemberProcess
+from harness.network_namespaces import NamespaceHost, make_netns_command
+from harness.server_binaries import get_etcd_full_version, is_kvorum_binary
+from kvorum._common.errors import Code
+from kvorum._wire.http2.core import RpcError
 from tests.e2e.chaos.watch_attribution import LifecycleLog, WatchServingMember
-from tests.harness.async_grpc_client import GrpcChannel
-from tests.harness.grpc_client import RpcMethod
-from tests.harness.member_process import MemberProcess
-from tests.harness.network_namespaces import NamespaceHost, make_netns_command
-from tests.harness.server_binaries import get_etcd_full_version, is_kvorum_binary
 
 RPC_TIMEOUT_SECONDS = 0.4
 MAX_LIFECYCLE_EVENTS = 1000

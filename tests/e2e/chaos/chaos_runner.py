@@ -11,6 +11,9 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from random import Random
 
+from harness.grpc_client import RANGE
+from harness.history import convert_state
+from harness.porcupine import require_porcupine
 from kvorum.testing.history import Get, Operation
 from kvorum.testing.kv_model import KeyspaceState
 from tests.e2e.chaos.chaos_cluster import ELECTION_TIMEOUT_SECONDS, ChaosCluster
@@ -18,9 +21,6 @@ from tests.e2e.chaos.history_checks import find_history_violations, remove_toler
 from tests.e2e.chaos.nemesis import Nemesis
 from tests.e2e.chaos.resuming_watcher import ResumingWatcher
 from tests.e2e.chaos.workload_clients import CompactionClient, OperationHistory, WorkloadClient
-from tests.harness.grpc_client import RANGE
-from tests.harness.history import convert_state
-from tests.harness.porcupine import require_porcupine
 
 KEY_COUNT = 12
 COMPACTION_INTERVAL_SECONDS = 1.5

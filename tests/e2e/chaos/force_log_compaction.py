@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-from kvorum.pb import etcdserverpb as pb
+from harness.grpc_client import STATUS
+from kvorum._wire.pb import etcdserverpb as pb
 from sim import history_proto_conversion
 from tests.e2e.chaos.chaos_cluster import SnapshotSettings, has_catchup_entries_flag
 from tests.e2e.chaos.chaos_member import ChaosMember
-from tests.harness.grpc_client import STATUS
 
 NOOP_DELETE_REQUEST = pb.DeleteRangeRequest(key=b"nothing").SerializeToString()
 """This request adds a log entry without changing any keys, so it does not need to be recorded in

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from harness.history import History
 from kvorum.testing.watch_guarantees import (
     Watch,
 )
 from tests.e2e.chaos.resuming_watcher import ResumingWatcher
 from tests.e2e.chaos.watch_attribution import remove_resent_events
-from tests.harness.history import History
 
 
 def find_history_violations(

@@ -7,9 +7,9 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+from harness.grpc_client import MEMBER_ADD, MEMBER_REMOVE, MOVE_LEADER, STATUS, RpcMethod
 from tests.e2e.chaos.chaos_cluster import POLL_INTERVAL_SECONDS, ChaosCluster, build_member_flags
 from tests.e2e.chaos.chaos_member import ChaosMember
-from tests.harness.grpc_client import MEMBER_ADD, MEMBER_REMOVE, MOVE_LEADER, STATUS, RpcMethod
 
 _MAX_ATTEMPTS = 30
 

@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Final
 
+from harness.grpc_client import DEFRAGMENT, MOVE_LEADER
+from harness.network_namespaces import NamespaceNetwork, make_bidirectional_links
 from tests.e2e.chaos.chaos_cluster import ChaosCluster
 from tests.e2e.chaos.chaos_member import ChaosMember
 from tests.e2e.chaos.implementation_switch import replace_member
-from tests.harness.grpc_client import DEFRAGMENT, MOVE_LEADER
-from tests.harness.network_namespaces import NamespaceNetwork, make_bidirectional_links
 
 PANIC_FAILPOINTS: Final = (
     "raftBeforeSave",

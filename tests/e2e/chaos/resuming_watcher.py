@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-from kvorum.http2.client.calls import StreamCall
-from kvorum.http2.core import RpcError
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.http2.client.calls import StreamCall
+from kvorum._wire.http2.core import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.testing.watch_guarantees import Watch
 from sim import history_proto_conversion
 from sim.request_generator import (

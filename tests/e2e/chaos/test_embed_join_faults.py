@@ -18,6 +18,9 @@ from pathlib import Path
 import pytest
 
 from fuzz.canary_client import read_cpu_wait_seconds
+from harness.network_namespaces import NamespaceNetwork, get_netns_skip_reason
+from harness.prerequisites import require_prerequisite, skip_unless
+from harness.random_seeds import get_session_seed
 from tests.e2e.up.writer_processes import (
     WriterAppProcess,
     count_violations,
@@ -27,9 +30,6 @@ from tests.e2e.up.writer_processes import (
     send_signal,
     start_all,
 )
-from tests.harness.network_namespaces import NamespaceNetwork, get_netns_skip_reason
-from tests.harness.prerequisites import require_prerequisite, skip_unless
-from tests.harness.random_seeds import get_session_seed
 
 
 @pytest.fixture

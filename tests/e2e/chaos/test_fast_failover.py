@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from harness.embedded_member import async_test
+from harness.grpc_client import LEASE_GRANT, PUT, RANGE, make_rpc_method
+from harness.network_namespaces import NamespaceNetwork, make_netns_command
 from tests.e2e.chaos.chaos_cluster import ChaosCluster, SnapshotSettings
 from tests.e2e.chaos.chaos_member import ChaosMember
-from tests.harness.embedded_member import async_test
-from tests.harness.grpc_client import LEASE_GRANT, PUT, RANGE, make_rpc_method
-from tests.harness.network_namespaces import NamespaceNetwork, make_netns_command
 
 pytestmark = pytest.mark.long  # on a busy machine, there are elections for other reasons
 

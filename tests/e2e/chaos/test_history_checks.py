@@ -10,7 +10,8 @@ from random import Random
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
+from harness.history import History, group_events_by_revision
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.testing.history import (
     Event,
     Get,
@@ -24,7 +25,6 @@ from kvorum.testing.watch_guarantees import Response, Watch
 from tests.e2e.chaos.history_checks import find_history_violations
 from tests.e2e.chaos.resuming_watcher import BROADCAST_WATCH_ID, ResumingWatcher
 from tests.e2e.chaos.watch_attribution import EtcdVersion, WatchServingMember
-from tests.harness.history import History, group_events_by_revision
 
 
 def make_key_value(number: int) -> KeyValue:

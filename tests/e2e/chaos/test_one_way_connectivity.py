@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from harness.embedded_member import async_test
+from harness.grpc_client import MOVE_LEADER, PUT, RANGE, STATUS
+from harness.network_namespaces import NamespaceNetwork
 from tests.e2e.chaos.chaos_cluster import ChaosCluster, SnapshotSettings
 from tests.e2e.chaos.chaos_member import ChaosMember
-from tests.harness.embedded_member import async_test
-from tests.harness.grpc_client import MOVE_LEADER, PUT, RANGE, STATUS
-from tests.harness.network_namespaces import NamespaceNetwork
 
 PROBE_FAILURE_MESSAGE = b"prober detected unhealthy status"
 """A member logs this a few seconds after it first fails to dial a peer."""

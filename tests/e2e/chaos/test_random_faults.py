@@ -9,10 +9,10 @@ from random import Random
 import pytest
 import uvloop
 
+from harness.network_namespaces import NamespaceNetwork
 from tests.e2e.chaos.chaos_cluster import ChaosCluster, SnapshotSettings
 from tests.e2e.chaos.chaos_runner import ChaosRunner
 from tests.e2e.chaos.nemesis import NETWORK_FAULTS, PROCESS_FAULTS, Nemesis
-from tests.harness.network_namespaces import NamespaceNetwork
 
 DEFAULT_DURATION_SECONDS = 40.0
 ROUND_SECONDS = 40.0

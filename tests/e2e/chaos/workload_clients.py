@@ -9,9 +9,11 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-from kvorum.common.errors import Code
-from kvorum.http2.core import RpcError
-from kvorum.pb import etcdserverpb as pb
+from harness.async_grpc_client import GrpcChannel
+from harness.history import History
+from kvorum._common.errors import Code
+from kvorum._wire.http2.core import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.testing.history import Get, Operation, Request
 from kvorum.testing.kv_model import KeyspaceState
 from sim import history_proto_conversion
@@ -20,8 +22,6 @@ from sim.request_generator import (
     RequestGenerator,
 )
 from tests.e2e.chaos.chaos_member import ChaosMember
-from tests.harness.async_grpc_client import GrpcChannel
-from tests.harness.history import History
 
 REQUEST_TIMEOUT_SECONDS: Final = 3.0
 RETRY_DELAY_SECONDS: Final = 0.05

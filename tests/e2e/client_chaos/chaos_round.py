@@ -17,15 +17,15 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from harness.client_forms import ClientRunner
 from kvorum import Client, recipes
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.internal import send
 from kvorum.client.rpc_methods import LEASES, TIME_TO_LIVE
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS
-from kvorum.pb import etcdserverpb as pb
 from tests.e2e.client_chaos.faulty_cluster import FaultyCluster
 from tests.e2e.client_chaos.record import ADDITIONS_PER_COUNTER
 from tests.e2e.client_chaos.workload import OBSERVERS, STEPS, TIMEOUT_SECONDS, Phase, Worker
-from tests.harness.client_forms import ClientRunner
 
 RECOVERY_SECONDS: Final = 40.0
 """How long each step of a recovery may take. Noticing a dead connection alone takes nine."""

@@ -14,13 +14,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from harness.certificates import CertificateAuthority
+from harness.flaky_proxy import FlakyProxy
+from harness.free_ports import free_port
+from harness.member_process import MemberFactory, MemberProcess
+from harness.process_cluster import start_members
+from harness.slow_dns import patch_resolver
 from kvorum import Client, Error
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.flaky_proxy import FlakyProxy
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.process_cluster import start_members
-from tests.harness.slow_dns import patch_resolver
 
 MAX_FAULT_SECONDS: Final = 4.0
 """Longer than the clients' timeouts, leases and tokens."""

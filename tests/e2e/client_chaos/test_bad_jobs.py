@@ -16,11 +16,11 @@ from typing import Final
 
 import pytest
 
+from harness.member_process import MemberFactory, MemberProcess
 from kvorum import Client
 from kvorum.recipes import Queue
 from tests.e2e.client_chaos import job_worker
 from tests.e2e.client_chaos.job_worker import BAD_KINDS
-from tests.harness.member_process import MemberFactory, MemberProcess
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(0)]
 

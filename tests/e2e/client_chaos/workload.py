@@ -13,6 +13,7 @@ from itertools import count
 from time import monotonic, sleep
 from typing import Any, Final
 
+from harness.client_forms import ClientRunner, enter, resolve
 from kvorum import (
     Compacted,
     Entry,
@@ -39,7 +40,6 @@ from tests.e2e.client_chaos.record import (
     WatchedRange,
     Write,
 )
-from tests.harness.client_forms import ClientRunner, enter, resolve
 
 TIMEOUT_SECONDS: Final = 1.5
 TTL_SECONDS: Final = 3

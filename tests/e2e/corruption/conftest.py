@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.member_process import MemberFactory, MemberProcess
 from tests.e2e.corruption.corruption_helpers import start_populated_cluster
-from tests.harness.member_process import MemberFactory, MemberProcess
 
 
 @pytest.fixture

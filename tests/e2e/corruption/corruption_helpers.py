@@ -11,13 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from kvorum.common.errors import Code
-from kvorum.member.backend import INDEX_FILE_NAME
-from kvorum.member.backend.lmdb_engine import open_lmdb
-from kvorum.member.mvcc.revision import encode_rev_key
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.forkserver import run_cli_tool
-from tests.harness.grpc_client import (
+from harness.forkserver import run_cli_tool
+from harness.grpc_client import (
     COMPACT,
     HASH_KV,
     LEASE_GRANT,
@@ -27,9 +22,14 @@ from tests.harness.grpc_client import (
     GrpcClient,
     RpcFailedError,
 )
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import call_member, call_with_retry, pause_members, start_cluster
+from harness.member_process import MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import call_member, call_with_retry, pause_members, start_cluster
+from kvorum._common.errors import Code
+from kvorum._member.backend import INDEX_FILE_NAME
+from kvorum._member.backend.lmdb_engine import open_lmdb
+from kvorum._member.mvcc.revision import encode_rev_key
+from kvorum._wire.pb import etcdserverpb as pb
 
 KEY_COUNT = 60
 PAGE_BYTES = 4096

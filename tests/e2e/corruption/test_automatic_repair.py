@@ -17,11 +17,38 @@ from typing import Any
 
 import pytest
 
+from harness.grpc_client import (
+    DELETE_RANGE,
+    HASH_KV,
+    MEMBER_LIST,
+    PUT,
+    RANGE,
+    TXN,
+    GrpcClient,
+    RpcFailedError,
+    RpcMethod,
+)
+from harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
+from harness.operator_advice import (
+    replace_as_advised,
+    wait_for_fatal_error,
+    wait_for_lost_log,
+)
+from harness.polling import HANG_SECONDS, wait_for
+from harness.process_cluster import (
+    call_member,
+    call_with_retry,
+    move_leader,
+    sort_leader_first,
+    start_cluster,
+)
+from harness.random_seeds import make_rng
+from harness.wal_corruption import WalSegmentEditor
+from kvorum._common.errors import AppliedButResponseCorrupt, Code, CorruptRecord
+from kvorum._member.backend.integrity_check import SMALL_FILE_ROWS, is_small_file
+from kvorum._member.mvcc.revision import REV_KEY_LEN, encode_rev_key
 from kvorum.client import Client as KvorumClient
 from kvorum.client.errors import Compacted
-from kvorum.common.errors import AppliedButResponseCorrupt, Code, CorruptRecord
-from kvorum.member.backend.integrity_check import SMALL_FILE_ROWS, is_small_file
-from kvorum.member.mvcc.revision import REV_KEY_LEN, encode_rev_key
 from tests.e2e.corruption.corruption_helpers import (
     KEY_COUNT,
     PAGE_BYTES,
@@ -35,33 +62,6 @@ from tests.e2e.corruption.corruption_helpers import (
     start_member_with_lost_record,
     start_populated_cluster,
 )
-from tests.harness.grpc_client import (
-    DELETE_RANGE,
-    HASH_KV,
-    MEMBER_LIST,
-    PUT,
-    RANGE,
-    TXN,
-    GrpcClient,
-    RpcFailedError,
-    RpcMethod,
-)
-from tests.harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
-from tests.harness.operator_advice import (
-    replace_as_advised,
-    wait_for_fatal_error,
-    wait_for_lost_log,
-)
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.process_cluster import (
-    call_member,
-    call_with_retry,
-    move_leader,
-    sort_leader_first,
-    start_cluster,
-)
-from tests.harness.random_seeds import make_rng
-from tests.harness.wal_corruption import WalSegmentEditor
 
 
 def test_corrupt_records_are_repaired_from_peers(three_members: list[MemberProcess]) -> None:

@@ -10,11 +10,18 @@ from pathlib import Path
 
 import pytest
 
+from harness.forkserver import run_cli_tool
+from harness.grpc_client import COMPACT, HASH_KV, PUT, RANGE, TXN, GrpcClient, RpcFailedError
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import call_member, call_with_retry, sort_leader_first
+from harness.random_seeds import make_rng
+from harness.wal_corruption import WalSegmentEditor, append_torn_record_at_eof
+from kvorum._member.backend import INDEX_FILE_NAME
+from kvorum._member.backend.integrity_check import SMALL_FILE_ROWS
+from kvorum._member.backend.lmdb_engine import open_lmdb
+from kvorum._member.mvcc.revision import encode_rev_key
 from kvorum.client import Client
-from kvorum.member.backend import INDEX_FILE_NAME
-from kvorum.member.backend.integrity_check import SMALL_FILE_ROWS
-from kvorum.member.backend.lmdb_engine import open_lmdb
-from kvorum.member.mvcc.revision import encode_rev_key
 from tests.e2e.corruption.corruption_helpers import (
     KEY_COUNT,
     PAGE_BYTES,
@@ -33,13 +40,6 @@ from tests.e2e.corruption.corruption_helpers import (
     start_populated_cluster,
     write_and_flush,
 )
-from tests.harness.forkserver import run_cli_tool
-from tests.harness.grpc_client import COMPACT, HASH_KV, PUT, RANGE, TXN, GrpcClient, RpcFailedError
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import call_member, call_with_retry, sort_leader_first
-from tests.harness.random_seeds import make_rng
-from tests.harness.wal_corruption import WalSegmentEditor, append_torn_record_at_eof
 
 REPLACED = "replaced the damaged database"
 

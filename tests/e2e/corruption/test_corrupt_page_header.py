@@ -10,11 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.backup.errors import BackupError
-from kvorum.member.backend import Backend, Bucket, CorruptDatabaseError, ReadView
-from kvorum.member.mvcc.revision import encode_rev_key
-from kvorum.member.snap.bolt_export import BoltExporter
-from kvorum.sidecar.backup.member_source import _read_key_records
+from harness.grpc_client import RANGE, RpcFailedError
+from harness.member_process import MemberProcess
+from harness.process_cluster import call_member
+from kvorum._member.backend import Backend, Bucket, CorruptDatabaseError, ReadView
+from kvorum._member.mvcc.revision import encode_rev_key
+from kvorum._member.snap.bolt_export import BoltExporter
+from kvorum._operations.backup.errors import BackupError
+from kvorum._operations.sidecar.backup.member_source import _read_key_records
 from tests.e2e.corruption.corruption_helpers import (
     KEY_COUNT,
     PAGE_BYTES,
@@ -24,9 +27,6 @@ from tests.e2e.corruption.corruption_helpers import (
     make_value,
     overwrite_database_bytes,
 )
-from tests.harness.grpc_client import RANGE, RpcFailedError
-from tests.harness.member_process import MemberProcess
-from tests.harness.process_cluster import call_member
 
 LAST_REVISION = 200
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.random_seeds import get_session_seed
 from tests.e2e.corruption.matrix.case_runner import RecoveryOutcome, run_case
 from tests.e2e.corruption.matrix.pairwise_cases import (
     CorruptionCase,
@@ -13,7 +14,6 @@ from tests.e2e.corruption.matrix.pairwise_cases import (
     list_valid_cases,
     select_pairwise_cases,
 )
-from tests.harness.random_seeds import get_session_seed
 
 
 def test_selected_cases_cover_every_pair() -> None:

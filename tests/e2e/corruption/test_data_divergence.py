@@ -12,24 +12,8 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.backend import Backend, Bucket
-from kvorum.member.backend.lmdb_engine import open_lmdb
-from kvorum.member.mvcc.revision import encode_rev_key
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest
-from kvorum.pb import authpb
-from kvorum.pb import etcdserverpb as pb
-from tests.e2e.corruption.corruption_helpers import (
-    KEY_COUNT,
-    assert_same_data,
-    get_doctor_findings,
-    make_cas_txn,
-    make_key,
-    make_value,
-    put_test_keys,
-    start_populated_cluster,
-)
-from tests.harness.forkserver import run_cli_tool
-from tests.harness.grpc_client import (
+from harness.forkserver import run_cli_tool
+from harness.grpc_client import (
     ALARM,
     COMPACT,
     LEASE_GRANT,
@@ -43,17 +27,33 @@ from tests.harness.grpc_client import (
     RpcFailedError,
     make_rpc_method,
 )
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.operator_advice import run_suggested_command
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import (
+from harness.member_process import MemberFactory, MemberProcess
+from harness.operator_advice import run_suggested_command
+from harness.polling import wait_for
+from harness.process_cluster import (
     call_member,
     pause_members,
     sort_leader_first,
     start_members,
 )
-from tests.harness.server_binaries import EtcdBinaries
-from tests.harness.wal_corruption import copy_sparse_directory
+from harness.server_binaries import EtcdBinaries
+from harness.wal_corruption import copy_sparse_directory
+from kvorum._member.backend import Backend, Bucket
+from kvorum._member.backend.lmdb_engine import open_lmdb
+from kvorum._member.mvcc.revision import encode_rev_key
+from kvorum._member.server.repair.datadir_manifest import DataDirManifest
+from kvorum._wire.pb import authpb
+from kvorum._wire.pb import etcdserverpb as pb
+from tests.e2e.corruption.corruption_helpers import (
+    KEY_COUNT,
+    assert_same_data,
+    get_doctor_findings,
+    make_cas_txn,
+    make_key,
+    make_value,
+    put_test_keys,
+    start_populated_cluster,
+)
 
 USER_ADD, ROLE_ADD = (
     make_rpc_method("Auth", name, f"Auth{name}") for name in ("UserAdd", "RoleAdd")

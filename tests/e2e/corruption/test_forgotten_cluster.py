@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from harness.forkserver import run_cli_tool
+from harness.grpc_client import PUT, RANGE
+from harness.member_process import MemberFactory, MemberProcess
+from harness.operator_advice import replace_as_advised, wait_for_fatal_error
+from harness.polling import wait_for
+from harness.process_cluster import call_member, join_cluster
 from tests.e2e.corruption.corruption_helpers import assert_same_data, start_populated_cluster
-from tests.harness.forkserver import run_cli_tool
-from tests.harness.grpc_client import PUT, RANGE
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.operator_advice import replace_as_advised, wait_for_fatal_error
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import call_member, join_cluster
 
 FORCE = "--force-new-cluster"
 READY = "ready to serve client requests"

@@ -11,17 +11,17 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.config.feature_gates import parse_feature_gates
-from kvorum.http2.core import RpcError
-from kvorum.member.backend import DB_FILE_NAME, Backend
-from kvorum.member.server.errors import CorruptMemberError
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import MemberClient, async_test
-from tests.harness.grpc_client import ALARM, COMPACT, PUT, RANGE
-from tests.harness.inprocess_socket_cluster import ThreeMemberCluster, run_three_member_cluster
+from harness.async_runner import poll_until
+from harness.embedded_member import MemberClient, async_test
+from harness.grpc_client import ALARM, COMPACT, PUT, RANGE
+from harness.inprocess_socket_cluster import ThreeMemberCluster, run_three_member_cluster
+from kvorum._common import errors
+from kvorum._member.backend import DB_FILE_NAME, Backend
+from kvorum._member.config.feature_gates import parse_feature_gates
+from kvorum._member.server.errors import CorruptMemberError
+from kvorum._wire.http2.core import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 
 CORRUPT_MESSAGE = errors.Corrupt.message
 

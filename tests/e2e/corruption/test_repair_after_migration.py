@@ -5,20 +5,20 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from harness.grpc_client import (
+    PUT,
+)
+from harness.member_process import MemberFactory
+from harness.operator_advice import (
+    wait_for_fatal_error,
+)
+from harness.process_cluster import call_member
+from harness.server_binaries import EtcdBinaries
 from tests.e2e.corruption.corruption_helpers import (
     KEY_COUNT,
     make_key,
     start_populated_cluster,
 )
-from tests.harness.grpc_client import (
-    PUT,
-)
-from tests.harness.member_process import MemberFactory
-from tests.harness.operator_advice import (
-    wait_for_fatal_error,
-)
-from tests.harness.process_cluster import call_member
-from tests.harness.server_binaries import EtcdBinaries
 
 
 def test_etcd_database_is_renamed_and_not_converted_twice(

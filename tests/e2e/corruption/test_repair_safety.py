@@ -12,35 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import LeaseID
-from kvorum.common.worker_processes import Worker
-from kvorum.member.backend import Backend, lmdb_pages
-from kvorum.member.backend.integrity_check import BadPageError
-from kvorum.member.mvcc.store import Store
-from kvorum.member.server.repair.compare import scrub_subprocess
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest
-from kvorum.member.server.repair.health import HealthState
-from kvorum.pb import etcdserverpb as pb
-from tests.e2e.corruption.corruption_helpers import (
-    KEY_COUNT,
-    PAGE_BYTES,
-    assert_same_data,
-    find_pages_containing,
-    find_record_pages,
-    flip_bit_in_database,
-    flush_key_index,
-    make_cas_txn,
-    make_key,
-    make_value,
-    overwrite_database_bytes,
-    put_test_keys,
-    read_live_index_row,
-    replace_bytes_in_file,
-    start_member_with_lost_record,
-    start_populated_cluster,
-)
-from tests.harness.forkserver import run_cli_tool
-from tests.harness.grpc_client import (
+from harness.forkserver import run_cli_tool
+from harness.grpc_client import (
     AUTH_ENABLE,
     COMPACT,
     DELETE_RANGE,
@@ -58,16 +31,16 @@ from tests.harness.grpc_client import (
     RpcFailedError,
     make_rpc_method,
 )
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.operator_advice import (
+from harness.member_process import MemberFactory, MemberProcess
+from harness.operator_advice import (
     replace_as_advised,
     run_suggested_command,
     start_and_replace,
     wait_for_fatal_error,
     wait_for_lost_log,
 )
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.process_cluster import (
+from harness.polling import HANG_SECONDS, wait_for
+from harness.process_cluster import (
     call_member,
     format_initial_cluster,
     get_learner_flags,
@@ -79,12 +52,39 @@ from tests.harness.process_cluster import (
     start_members,
     wait_for_leader,
 )
-from tests.harness.random_seeds import make_rng
-from tests.harness.server_binaries import EtcdBinaries
-from tests.harness.wal_corruption import (
+from harness.random_seeds import make_rng
+from harness.server_binaries import EtcdBinaries
+from harness.wal_corruption import (
     WalSegmentEditor,
     copy_sparse_directory,
     flip_bit_in_middle_entry,
+)
+from kvorum._common.types import LeaseID
+from kvorum._common.worker_processes import Worker
+from kvorum._member.backend import Backend, lmdb_pages
+from kvorum._member.backend.integrity_check import BadPageError
+from kvorum._member.mvcc.store import Store
+from kvorum._member.server.repair.compare import scrub_subprocess
+from kvorum._member.server.repair.datadir_manifest import DataDirManifest
+from kvorum._member.server.repair.health import HealthState
+from kvorum._wire.pb import etcdserverpb as pb
+from tests.e2e.corruption.corruption_helpers import (
+    KEY_COUNT,
+    PAGE_BYTES,
+    assert_same_data,
+    find_pages_containing,
+    find_record_pages,
+    flip_bit_in_database,
+    flush_key_index,
+    make_cas_txn,
+    make_key,
+    make_value,
+    overwrite_database_bytes,
+    put_test_keys,
+    read_live_index_row,
+    replace_bytes_in_file,
+    start_member_with_lost_record,
+    start_populated_cluster,
 )
 
 USER_ADD, USER_DELETE, USER_LIST, USER_GRANT = (

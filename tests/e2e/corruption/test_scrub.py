@@ -13,18 +13,18 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from harness.embedded_member import async_test, run_embedded_member
+from harness.grpc_client import COMPACT, DEFRAGMENT, RANGE, RpcFailedError
+from harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
+from harness.process_cluster import call_member, call_with_retry
+from harness.server_binaries import EtcdBinaries
 from kvorum import Client
+from kvorum._common import errors
+from kvorum._common.worker_processes import Worker
+from kvorum._member.backend import CorruptDatabaseError, CorruptRecordError
+from kvorum._member.backend.integrity_check import BadPageError
+from kvorum._member.server.errors import UnverifiedDatabaseError
 from kvorum.client.errors import Error
-from kvorum.common import errors
-from kvorum.common.worker_processes import Worker
-from kvorum.member.backend import CorruptDatabaseError, CorruptRecordError
-from kvorum.member.backend.integrity_check import BadPageError
-from kvorum.member.server.errors import UnverifiedDatabaseError
-from tests.harness.embedded_member import async_test, run_embedded_member
-from tests.harness.grpc_client import COMPACT, DEFRAGMENT, RANGE, RpcFailedError
-from tests.harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
-from tests.harness.process_cluster import call_member, call_with_retry
-from tests.harness.server_binaries import EtcdBinaries
 from tests.interop.procedures.deployment import KVORUMUTL, Cluster, Deployment
 
 FINDING_PATTERN = re.compile(r".*(damaged|different data|data differs|the scrub has found).*")

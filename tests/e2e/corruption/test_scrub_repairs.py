@@ -13,7 +13,11 @@ from textwrap import indent
 
 import pytest
 
-from kvorum.member.backend import INDEX_FILE_NAME, lmdb_pages
+from harness.grpc_client import COMPACT, PUT, RANGE
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import call_member, call_with_retry, pause_members
+from kvorum._member.backend import INDEX_FILE_NAME, lmdb_pages
 from tests.e2e.corruption.corruption_helpers import (
     PAGE_BYTES,
     assert_same_data,
@@ -31,10 +35,6 @@ from tests.e2e.corruption.corruption_helpers import (
     start_populated_cluster,
     write_and_flush,
 )
-from tests.harness.grpc_client import COMPACT, PUT, RANGE
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import call_member, call_with_retry, pause_members
 
 REPLACED = "replaced the damaged database"
 WAIT_UNTIL_HOOK_IS_DELETED = """

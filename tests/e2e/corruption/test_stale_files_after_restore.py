@@ -8,6 +8,24 @@ from pathlib import Path
 
 import pytest
 
+from harness.forkserver import run_cli_tool
+from harness.grpc_client import PUT, RANGE, STATUS
+from harness.member_process import MemberFactory, MemberProcess
+from harness.operator_advice import (
+    run_suggested_command,
+    start_and_replace,
+    wait_for_fatal_error,
+    wait_for_lost_log,
+)
+from harness.polling import wait_for
+from harness.process_cluster import (
+    call_member,
+    format_initial_cluster,
+    move_leader,
+    sort_leader_first,
+    start_members,
+)
+from harness.wal_corruption import copy_sparse_directory
 from tests.e2e.corruption.corruption_helpers import (
     KEY_COUNT,
     assert_same_data,
@@ -15,24 +33,6 @@ from tests.e2e.corruption.corruption_helpers import (
     make_key,
     start_populated_cluster,
 )
-from tests.harness.forkserver import run_cli_tool
-from tests.harness.grpc_client import PUT, RANGE, STATUS
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.operator_advice import (
-    run_suggested_command,
-    start_and_replace,
-    wait_for_fatal_error,
-    wait_for_lost_log,
-)
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import (
-    call_member,
-    format_initial_cluster,
-    move_leader,
-    sort_leader_first,
-    start_members,
-)
-from tests.harness.wal_corruption import copy_sparse_directory
 
 
 def back_up_and_restore_cluster(

@@ -6,8 +6,28 @@ import shutil
 import time
 from pathlib import Path
 
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest
-from kvorum.member.server.repair.log_loss import ABSTAIN_SECONDS
+from harness.free_ports import free_port
+from harness.grpc_client import MEMBER_UPDATE, MOVE_LEADER, PUT, RANGE, STATUS
+from harness.member_process import MemberFactory, MemberProcess
+from harness.operator_advice import (
+    replace_as_advised,
+    run_suggested_command,
+    start_and_replace,
+    wait_for_lost_log,
+)
+from harness.polling import wait_for
+from harness.process_cluster import (
+    call_member,
+    call_with_retry,
+    get_learner_flags,
+    join_cluster,
+    pause_members,
+    sort_leader_first,
+)
+from harness.server_binaries import EtcdBinaries
+from harness.wal_corruption import copy_sparse_directory
+from kvorum._member.server.repair.datadir_manifest import DataDirManifest
+from kvorum._member.server.repair.log_loss import ABSTAIN_SECONDS
 from tests.e2e.corruption.corruption_helpers import (
     PAGE_BYTES,
     assert_same_data,
@@ -16,26 +36,6 @@ from tests.e2e.corruption.corruption_helpers import (
     overwrite_database_bytes,
     start_populated_cluster,
 )
-from tests.harness.free_ports import free_port
-from tests.harness.grpc_client import MEMBER_UPDATE, MOVE_LEADER, PUT, RANGE, STATUS
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.operator_advice import (
-    replace_as_advised,
-    run_suggested_command,
-    start_and_replace,
-    wait_for_lost_log,
-)
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import (
-    call_member,
-    call_with_retry,
-    get_learner_flags,
-    join_cluster,
-    pause_members,
-    sort_leader_first,
-)
-from tests.harness.server_binaries import EtcdBinaries
-from tests.harness.wal_corruption import copy_sparse_directory
 
 
 def test_wal_rollback_is_reported_despite_corrupt_database(

@@ -14,8 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from kvorum.common.exit_codes import EXIT_LOG_LOST
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     HASH_KV,
     MOVE_LEADER,
     PUT,
@@ -24,9 +23,10 @@ from tests.harness.grpc_client import (
     GrpcClient,
     RpcFailedError,
 )
-from tests.harness.member_process import MemberExitedError, MemberProcess
-from tests.harness.operator_advice import replace_as_advised, wait_for_lost_log
-from tests.harness.polling import HANG_SECONDS, wait_for
+from harness.member_process import MemberExitedError, MemberProcess
+from harness.operator_advice import replace_as_advised, wait_for_lost_log
+from harness.polling import HANG_SECONDS, wait_for
+from kvorum._common.exit_codes import EXIT_LOG_LOST
 
 KEY_COUNT = 200
 FLIP_RANGE_BYTES = 4 << 20

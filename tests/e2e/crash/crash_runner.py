@@ -14,6 +14,11 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from harness.grpc_client import HASH_KV, LEASE_LEASES, LEASE_TTL, RANGE, GrpcClient
+from harness.history import History, convert_state
+from harness.member_process import MemberProcess
+from harness.porcupine import require_porcupine
+from harness.watch_recorder import WatchRecorder, read_watch
 from kvorum.testing.history import Event, Get
 from kvorum.testing.kv_model import KeyspaceState
 from kvorum.testing.watch_guarantees import Watch
@@ -26,11 +31,6 @@ from tests.e2e.crash.history_checks import (
     check_seen_is_durable,
 )
 from tests.e2e.crash.workload import ClientState, Epoch, make_client_states
-from tests.harness.grpc_client import HASH_KV, LEASE_LEASES, LEASE_TTL, RANGE, GrpcClient
-from tests.harness.history import History, convert_state
-from tests.harness.member_process import MemberProcess
-from tests.harness.porcupine import require_porcupine
-from tests.harness.watch_recorder import WatchRecorder, read_watch
 
 ACK_TIMEOUT_SECONDS = 20.0
 MAX_ACKS_BEFORE_KILL = 250

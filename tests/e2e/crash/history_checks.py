@@ -1,4 +1,4 @@
-"""The checks that the crash tests add to those of `tests.harness.history`. They do no I/O, and
+"""The checks that the crash tests add to those of `harness.history`. They do no I/O, and
 return descriptions of the violations."""
 
 from __future__ import annotations
@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
+from harness.history import History, WatchSeries
 from kvorum.testing.history import Event
 from kvorum.testing.kv_model import KeyspaceState
-from tests.harness.history import History, WatchSeries
 
 LEASE_TTL_SECONDS: Final = 3600
 _LEASE_GRACE_SECONDS: Final = 2  # a new leader extends every lease by one election timeout

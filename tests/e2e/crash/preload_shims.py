@@ -6,8 +6,8 @@ import errno
 from pathlib import Path
 from typing import Final
 
-from tests.harness.member_process import MemberProcess
-from tests.harness.preload_library import build_preload_library
+from harness.member_process import MemberProcess
+from harness.preload_library import build_preload_library
 
 WAL_SYNC_MODES: Final = {
     "aio": {},

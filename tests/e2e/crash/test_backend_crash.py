@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import failpoint
-from kvorum.member.backend import Backend, defrag
-from kvorum.member.backend import database as database_module
-from tests.harness.async_runner import async_test
-from tests.harness.backend_helpers import COMMIT_FAILPOINTS, observe_backend
+from harness.async_runner import async_test
+from harness.backend_helpers import COMMIT_FAILPOINTS, observe_backend
+from kvorum._common import failpoint
+from kvorum._member.backend import Backend, defrag
+from kvorum._member.backend import database as database_module
 
 FAILPOINT_EXIT_CODE = 2
 PATCH_EXIT_CODE = 7

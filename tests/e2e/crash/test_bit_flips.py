@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from harness.member_process import MemberFactory, MemberProcess
+from harness.process_cluster import start_cluster
+from harness.random_seeds import get_session_seed
 from tests.e2e.crash import bit_flip_injection
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.process_cluster import start_cluster
-from tests.harness.random_seeds import get_session_seed
 
 VictimSelector = Callable[[Sequence[MemberProcess], int], MemberProcess]
 

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import failpoint
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import Backend
-from kvorum.member.mvcc.store import Store
-from tests.harness.compaction_runner import run_compaction
-from tests.harness.store_steps import (
+from harness.compaction_runner import run_compaction
+from harness.store_steps import (
     list_records,
 )
+from kvorum._common import failpoint
+from kvorum._common.types import LeaseID
+from kvorum._member.backend import Backend
+from kvorum._member.mvcc.store import Store
 
 NO_LEASE = LeaseID(0)
 FAILPOINT_EXIT_CODE = 2

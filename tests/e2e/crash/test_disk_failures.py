@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
+from harness.grpc_client import PUT, RANGE, GrpcClient
+from harness.member_process import MemberExitedError, MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.prerequisites import require_prerequisite, skip_unless
+from harness.server_binaries import is_kvorum_binary
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.e2e.crash.preload_shims import WAL_SYNC_MODES, assert_wal_sync_mode, build_shims
-from tests.harness.grpc_client import PUT, RANGE, GrpcClient
-from tests.harness.member_process import MemberExitedError, MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.prerequisites import require_prerequisite, skip_unless
-from tests.harness.server_binaries import is_kvorum_binary
 
 MEMBER_FLAGS = ["--log-level=warn"]
 EXIT_TIMEOUT_SECONDS = 30.0

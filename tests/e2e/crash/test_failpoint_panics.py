@@ -8,6 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from harness.failpoint_client import FailpointClient
+from harness.grpc_client import DEFRAGMENT, LEASE_TTL, GrpcClient
+from harness.member_process import MemberFactory
+from harness.prerequisites import require_prerequisite, skip_unless
 from tests.e2e.crash.crash_runner import CrashRunner
 from tests.e2e.crash.workload import (
     ClientState,
@@ -15,10 +19,6 @@ from tests.e2e.crash.workload import (
     compact_old_revisions,
     make_client_states,
 )
-from tests.harness.failpoint_client import FailpointClient
-from tests.harness.grpc_client import DEFRAGMENT, LEASE_TTL, GrpcClient
-from tests.harness.member_process import MemberFactory
-from tests.harness.prerequisites import require_prerequisite, skip_unless
 
 MEMBER_FLAGS = ["--log-level=warn", "--snapshot-count=60", "--compaction-batch-limit=2"]
 """Two of the failpoints lie between the batches of a compaction, so it must have several."""

@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from harness.history import History
+from harness.member_process import MemberFactory
 from kvorum.testing.history import (
     Delete,
     DeleteResult,
@@ -39,8 +41,6 @@ from tests.e2e.crash.history_checks import (
     check_seen_is_durable,
 )
 from tests.e2e.crash.workload import Epoch
-from tests.harness.history import History
-from tests.harness.member_process import MemberFactory
 
 
 @dataclass

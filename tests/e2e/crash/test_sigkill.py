@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.member_process import MemberFactory
 from tests.e2e.crash.crash_runner import CrashRunner
-from tests.harness.member_process import MemberFactory
 
 DEFAULT_CRASH_CYCLES = 3
 MEMBER_FLAGS = ["--log-level=warn", "--snapshot-count=400"]

@@ -14,25 +14,25 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
-from kvorum.testing.history import Event, KeyValue
-from tests.e2e.crash.crash_runner import read_event_log
-from tests.e2e.crash.history_checks import check_events_unchanged
-from tests.harness.grpc_client import DELETE_RANGE, PUT, RANGE, TXN, GrpcClient
-from tests.harness.member_process import (
+from harness.grpc_client import DELETE_RANGE, PUT, RANGE, TXN, GrpcClient
+from harness.member_process import (
     FAST_ELECTION_FLAGS,
     MemberExitedError,
     MemberFactory,
     MemberProcess,
 )
-from tests.harness.polling import WaitTimeoutError
-from tests.harness.server_binaries import EtcdBinaries
-from tests.harness.wal_corruption import (
+from harness.polling import WaitTimeoutError
+from harness.server_binaries import EtcdBinaries
+from harness.wal_corruption import (
     WAL_CORRUPTIONS,
     WalCorruption,
     WalSegmentEditor,
     copy_sparse_directory,
 )
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum.testing.history import Event, KeyValue
+from tests.e2e.crash.crash_runner import read_event_log
+from tests.e2e.crash.history_checks import check_events_unchanged
 
 DEFAULT_CORRUPTIONS = {
     "torn record",

@@ -11,19 +11,19 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from kvorum.pb import etcdserverpb as pb
-from kvorum.testing.history import Delete, Get, Put, Request, Revoke, Txn
-from sim.history_proto_conversion import encode_request
-from sim.request_generator import RequestGenerator
-from tests.e2e.crash.history_checks import LEASE_TTL_SECONDS, ExpectedLeases
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     COMPACT,
     KEEP_ALIVE_PATH,
     LEASE_GRANT,
     GrpcClient,
     RpcMethod,
 )
-from tests.harness.history import History
+from harness.history import History
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum.testing.history import Delete, Get, Put, Request, Revoke, Txn
+from sim.history_proto_conversion import encode_request
+from sim.request_generator import RequestGenerator
+from tests.e2e.crash.history_checks import LEASE_TTL_SECONDS, ExpectedLeases
 
 JOIN_TIMEOUT_SECONDS: Final = 30.0
 RPC_TIMEOUT_SECONDS: Final = 10.0

@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
 
 BASE_IMAGE: Final = "localhost/kvorum-test-base"
 DEBIAN_RELEASE: Final = "trixie"

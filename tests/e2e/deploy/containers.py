@@ -13,14 +13,14 @@ from typing import Any, Final
 
 import grpc
 
+from harness.free_ports import find_free_port_pair
+from harness.grpc_client import AUTHENTICATE, GrpcClient
+from harness.polling import wait_for
+from harness.user_project import ROOT
+from kvorum._hosting.provisioning.admin_access import AdminConnectionSettings
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from kvorum.client import Client, OutcomeUnknown, Unavailable
-from kvorum.provisioning.admin_access import AdminConnectionSettings
-from kvorum.provisioning.member_dir import MemberDir
 from tests.e2e.deploy.container_images import run_podman
-from tests.harness.free_ports import find_free_port_pair
-from tests.harness.grpc_client import AUTHENTICATE, GrpcClient
-from tests.harness.polling import wait_for
-from tests.harness.user_project import ROOT
 
 PODMAN_OPTIONS: Final = (
     "--read-only-tmpfs=false",  # Docker does not add a writable /tmp either

@@ -16,15 +16,15 @@ from typing import Final
 
 import pytest
 
-from kvorum.cli.server.systemd_install import find_not_world_readable
-from tests.harness.member_process import KVORUM_BINARY
-from tests.harness.network_namespaces import (
+from harness.member_process import KVORUM_BINARY
+from harness.network_namespaces import (
     NamespaceNetwork,
     get_netns_skip_reason,
     make_netns_command,
 )
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.user_project import ROOT
+from harness.prerequisites import require_prerequisite
+from harness.user_project import ROOT
+from kvorum._cli.server.systemd_install import find_not_world_readable
 
 CLUSTER_SCRIPT: Final = ROOT / "deploy" / "cluster.sh"
 

@@ -30,7 +30,9 @@ from fuzz.targets.request_floods import (
     FloodClientBehavior,
     PeerFloodTarget,
 )
-from kvorum.pb import etcdserverpb as pb
+from harness.grpc_client import RANGE, WATCH_PATH
+from harness.polling import wait_for
+from kvorum._wire.pb import etcdserverpb as pb
 from scripts.release import find_previous_release
 from tests.e2e.deploy.container_images import (
     build_current_image,
@@ -40,8 +42,6 @@ from tests.e2e.deploy.container_images import (
 )
 from tests.e2e.deploy.containers import Container, connect
 from tests.e2e.upgrade.test_upgrade import WriteLoadGenerator
-from tests.harness.grpc_client import RANGE, WATCH_PATH
-from tests.harness.polling import wait_for
 from tests.interop.heavy_clients.deployment import build_heavyload, sample_memory
 from tests.interop.heavy_clients.test_go_client import LOADS
 

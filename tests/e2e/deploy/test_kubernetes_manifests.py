@@ -12,7 +12,7 @@ import pytest
 import yaml
 from kubernetes_validate import validate
 
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
 
 CHART: Final = ROOT / "deploy" / "helm"
 STATIC_MANIFEST: Final = ROOT / "deploy" / "kubernetes.yaml"

@@ -13,11 +13,11 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from kvorum.common.metrics.definitions import BackupMetrics, MemberMetricGroups
-from kvorum.member.api.http.prometheus_exposition import build_process_metrics
-from kvorum.member.api.http.queue_metrics import QueueMetrics
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.user_project import ROOT
+from harness.prerequisites import require_prerequisite
+from harness.user_project import ROOT
+from kvorum._common.metrics.definitions import BackupMetrics, MemberMetricGroups
+from kvorum._member.api.http.prometheus_exposition import build_process_metrics
+from kvorum._member.api.http.queue_metrics import QueueMetrics
 
 DEPLOY_DIR: Final = ROOT / "deploy"
 RULES_PATH: Final = DEPLOY_DIR / "prometheus-rules.yaml"

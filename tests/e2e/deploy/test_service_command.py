@@ -19,15 +19,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.backup.store_variables import MACHINE_VARIABLES
-from kvorum.cli.server import systemd_install
-from kvorum.cli.server import systemd_unit as unit_text
-from kvorum.cli.server.systemd_unit import SystemdUnitSettings, render_unit
-from kvorum.cli.up.flags import parse_arguments
+from harness.free_ports import free_port
+from harness.member_process import KVORUM_BINARY, wait_for_exit_code
+from harness.prerequisites import require_prerequisite
+from kvorum._cli.server import systemd_install
+from kvorum._cli.server import systemd_unit as unit_text
+from kvorum._cli.server.systemd_unit import SystemdUnitSettings, render_unit
+from kvorum._cli.up.flags import parse_arguments
+from kvorum._operations.backup.store_variables import MACHINE_VARIABLES
 from tests.e2e.up.writer_processes import CLUSTER_SECRET
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import KVORUM_BINARY, wait_for_exit_code
-from tests.harness.prerequisites import require_prerequisite
 
 MAX_EXPOSURE_SCORE = 20
 """The highest acceptable exposure score from `systemd-analyze security`. An unrestricted service

@@ -18,12 +18,12 @@ from typing import Final
 
 import pytest
 
+from harness.free_ports import free_port
+from harness.member_process import KVORUM_BINARY, wait_for_exit_code
+from harness.polling import wait_for
+from harness.prerequisites import require_prerequisite, skip_unless
+from harness.user_project import ROOT
 from kvorum.client import Client
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import KVORUM_BINARY, wait_for_exit_code
-from tests.harness.polling import wait_for
-from tests.harness.prerequisites import require_prerequisite, skip_unless
-from tests.harness.user_project import ROOT
 
 BOOT_SCRIPT: Final = """
 set -eu

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from harness.django_caches import make_cache  # noqa: F401
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS
 from kvorum import Client
 from tests.e2e.celery.conftest import machine, make_site  # noqa: F401
 from tests.e2e.django_cache.visits import QUOTA
-from tests.harness.django_caches import make_cache  # noqa: F401
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS
 
 
 @pytest.fixture

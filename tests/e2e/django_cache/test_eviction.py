@@ -11,6 +11,10 @@ from typing import Any, Final
 
 import pytest
 
+from harness.django_caches import CacheFactory, get_client, make_url
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.server_binaries import EtcdBinaries
 from kvorum import Client, OutcomeUnknown, Put
 from kvorum._toolkit.cache_budget import SHARE
 from kvorum._toolkit.cache_eviction import Round
@@ -21,10 +25,6 @@ from kvorum.integrations.django.cache import KvorumCache
 from kvorum.integrations.django.cache_entries import Record, describe, encode_value
 from tests.e2e.django_cache.visits import QUOTA, make_site_script
 from tests.e2e.local.stores import Machine
-from tests.harness.django_caches import CacheFactory, get_client, make_url
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.server_binaries import EtcdBinaries
 
 LIMIT: Final = SHARE * QUOTA
 

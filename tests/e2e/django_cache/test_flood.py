@@ -12,12 +12,12 @@ from typing import Final
 
 import pytest
 
+from harness.django_caches import make_url
+from harness.member_process import MemberFactory
+from harness.polling import HANG_SECONDS
 from kvorum import Client
 from tests.e2e.celery.workers import SiteFactory
 from tests.e2e.django_cache.visits import QUOTA, make_site_script
-from tests.harness.django_caches import make_url
-from tests.harness.member_process import MemberFactory
-from tests.harness.polling import HANG_SECONDS
 
 VISITOR: Final = """
 from kvorum._toolkit.space import Level, get_usage

@@ -5,11 +5,11 @@ import sys
 
 import pytest
 
+from harness.django_caches import get_client
+from harness.polling import HANG_SECONDS
 from kvorum import embed
 from tests.e2e.django_cache.visits import make_site_script
 from tests.e2e.local.memory.probes import from_memory
-from tests.harness.django_caches import get_client
-from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux shares the memory")
 

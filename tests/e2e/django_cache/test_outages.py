@@ -8,12 +8,12 @@ from time import monotonic
 
 import pytest
 
+from harness.django_caches import CacheFactory, get_client, make_url
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import InvalidRequest
 from tests.e2e.django_cache.visits import make_site_script
 from tests.e2e.local.stores import Machine
-from tests.harness.django_caches import CacheFactory, get_client, make_url
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 OPTIONS = {"IGNORE_EXCEPTIONS": True}
 

@@ -6,8 +6,8 @@ from typing import Final
 
 import pytest
 
+from harness.gevent_support import GEVENT_PATCH_LINE
 from tests.e2e.local.stores import Machine
-from tests.harness.gevent_support import GEVENT_PATCH_LINE
 
 SERVER: Final = """
 import os

@@ -15,10 +15,10 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.cache.backends.redis import RedisCache
 from redis import ResponseError
 
+from harness.django_caches import CacheFactory, make_url
+from harness.member_process import MemberProcess
+from harness.prerequisites import skip_unless
 from tests.e2e.celery.comparison.deployments import run_redis
-from tests.harness.django_caches import CacheFactory, make_url
-from tests.harness.member_process import MemberProcess
-from tests.harness.prerequisites import skip_unless
 
 KEYS: Final = ("a", "b", 7, "é/#", ("a", 1), "", "with space", "x" * 300, "template.cache.a")
 VALUES: Final = (0, 5, -3, None, "", "text", b"12", [1, {"a": None}], bytes(5000), bytes(2 << 20))

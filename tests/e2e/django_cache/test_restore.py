@@ -8,17 +8,17 @@ from pathlib import Path
 
 import pytest
 
+from harness.django_caches import CacheFactory, get_client, make_url
+from harness.forkserver import run_cli_tool
+from harness.member_process import MemberFactory
+from harness.polling import HANG_SECONDS
+from harness.simulated_hosts import BASE_ENV
 from kvorum import Client, embed
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from kvorum.integrations.django.cache import KvorumCache
-from kvorum.provisioning.member_dir import MemberDir
 from tests.e2e.local.stores import Machine
 from tests.e2e.up.bad_year import run_ctl
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
-from tests.harness.django_caches import CacheFactory, get_client, make_url
-from tests.harness.forkserver import run_cli_tool
-from tests.harness.member_process import MemberFactory
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.simulated_hosts import BASE_ENV
 
 ENTRIES = {"small": 1, "large": bytes(2 << 20)}
 
@@ -110,7 +110,7 @@ def test_restore_into_a_new_cluster(make_cache: CacheFactory, tmp_path: Path, so
 
 def test_documented_backup_of_a_stopped_store(machine: Machine, make_cache: CacheFactory) -> None:
     page = (Path(__file__).parents[3] / "docs/guide/running.md").read_text()
-    (program,) = re.findall(r'python -c "(.*snapshot.*)"', page)
+    (program,) = re.findall(r'python -c "(.*snapshot.*)"`', page)
     with embed.local(machine.data_dir) as db:
         make_cache(db.with_options(timeout=HANG_SECONDS)).set_many(ENTRIES, None)
     machine.run(program)

@@ -8,16 +8,16 @@ from itertools import count
 
 import pytest
 
+from harness.django_caches import CacheFactory, make_url
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
+from harness.server_binaries import EtcdBinaries
 from kvorum import Client, QuotaExceeded
 from kvorum._toolkit import space
 from kvorum._toolkit.space import Level, has_room
 from kvorum.integrations.django.cache import KvorumCache
 from tests.e2e.celery.workers import SiteFactory
 from tests.e2e.django_cache.visits import QUOTA
-from tests.harness.django_caches import CacheFactory, make_url
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.server_binaries import EtcdBinaries
 
 
 def test_overwriting_leaves_locks_and_tasks_working(

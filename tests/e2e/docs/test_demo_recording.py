@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
 
 RECORDER_SCRIPT: Final = ROOT / "scripts/record_demo.py"
 RECORDER_GLOBALS: Any = runpy.run_path(str(RECORDER_SCRIPT))

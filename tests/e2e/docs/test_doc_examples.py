@@ -1,6 +1,6 @@
 """Check that every example in the documentation behaves as described.
 
-See tests/harness/doc_example_runner.py for how examples are run.
+See harness/doc_example_runner.py for how examples are run.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ from typing import Final
 
 import pytest
 
-from kvorum.testing import Factory
-from tests.harness.doc_example_runner import (
+from harness.doc_example_runner import (
     EXAMPLE_PATTERN,
     DocExampleRunner,
     extract_doc_examples,
 )
-from tests.harness.user_project import ROOT, TempUserProject, parse_pytest_summary
+from harness.user_project import ROOT, TempUserProject, parse_pytest_summary
+from kvorum.testing import Factory
 
 DOC_PAGES: Final = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
 TESTED_ELSEWHERE: Final = {
-    "backups.md": "covered by tests/integration/backup and tests/e2e/backup",
+    "backups.md": "covered by tests/integration/operations/backup and tests/e2e/backup",
     "README.md": "only `make run` and build commands",
-    "kubernetes.md": "covered by tests/kubelet",
+    "kubernetes.md": "covered by tests/suites/kubelet",
     "install.md": "covered by tests/e2e/packaging",
-    "instances.md": "the commands for Kubernetes are covered by tests/kubelet",
+    "instances.md": "the commands for Kubernetes are covered by tests/suites/kubelet",
     "kvorumctl.md": "tests/integration/cli/ctl covers it",
     "monitoring.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "redis.md": "covered by tests/e2e/celery/test_move_from_redis.py",

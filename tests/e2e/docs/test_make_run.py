@@ -8,8 +8,8 @@ import sys
 from itertools import takewhile
 from pathlib import Path
 
-from tests.harness.free_ports import free_port
-from tests.harness.user_project import ROOT
+from harness.free_ports import free_port
+from harness.user_project import ROOT
 
 COMMAND = [sys.executable, ROOT / "scripts" / "dev_server.py"]
 

@@ -19,12 +19,12 @@ from urllib.request import urlopen
 import pytest
 import yaml
 
-from tests.harness.doc_sections import read_command_blocks, read_first_column
-from tests.harness.grpc_client import PUT, GrpcClient
-from tests.harness.member_process import wait_for_exit_code
-from tests.harness.polling import wait_for
-from tests.harness.server_binaries import EtcdBinaries
-from tests.harness.user_project import ROOT
+from harness.doc_sections import read_command_blocks, read_first_column
+from harness.grpc_client import PUT, GrpcClient
+from harness.member_process import wait_for_exit_code
+from harness.polling import wait_for
+from harness.server_binaries import EtcdBinaries
+from harness.user_project import ROOT
 
 TLS_PAGE: Final = "operations/security.md"
 ADDRESS_PREFIX: Final = "10.0.0."

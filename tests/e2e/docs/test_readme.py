@@ -10,10 +10,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from harness.doc_example_runner import COMMAND_TIMEOUT_SECONDS, extract_doc_examples
+from harness.polling import wait_for
+from harness.user_project import ROOT, TempUserProject
 from kvorum import embed
-from tests.harness.doc_example_runner import COMMAND_TIMEOUT_SECONDS, extract_doc_examples
-from tests.harness.polling import wait_for
-from tests.harness.user_project import ROOT, TempUserProject
 
 PROMPT: Final = b"This process has the lock. Press Enter to pass it on."
 

@@ -7,9 +7,9 @@ import os
 import sys
 from pathlib import Path
 
+from harness.doc_example_runner import DocExampleRunner
+from harness.user_project import ROOT
 from scripts.release import copy_sources
-from tests.harness.doc_example_runner import DocExampleRunner
-from tests.harness.user_project import ROOT
 
 
 def test_tutorial_works_in_clean_environment(tmp_path: Path) -> None:

@@ -10,11 +10,11 @@ from itertools import count
 from time import monotonic
 from typing import Final, NamedTuple
 
+from harness.polling import wait_for
 from kvorum import Client
 from kvorum.client.errors import Error
 from tests.e2e.doctor.clusters import EmulatedMachineCluster
 from tests.e2e.doctor.emulated_machines import EmulatedMachine
-from tests.harness.polling import wait_for
 
 REQUEST_TIMEOUT_SECONDS: Final = 3.0
 """A request that takes longer than this counts as failed."""

@@ -13,11 +13,11 @@ from typing import Final
 
 import yaml
 
+from harness.polling import wait_for
 from kvorum import Client
 from kvorum.client.errors import Error
 from kvorum.client.results import Member
 from tests.e2e.doctor.emulated_machines import EmulatedMachine, EmulatedNetwork, TerminalCommand
-from tests.harness.polling import wait_for
 
 MEMBER_DIR: Final = "/var/lib/kvorum"
 Settings = dict[str, object]

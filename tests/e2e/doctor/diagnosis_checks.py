@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import Any, Final
 
+from harness.polling import wait_for
 from tests.e2e.doctor.availability_oracle import WriteAvailabilityProber
 from tests.e2e.doctor.clusters import EmulatedMachineCluster
 from tests.e2e.doctor.emulated_machines import EmulatedMachine, TerminalCommand
 from tests.e2e.doctor.fault_scenarios import ExpectedFaultDiagnosis
-from tests.harness.polling import wait_for
 
 DETECTION_TIMEOUT_SECONDS: Final = 15.0
 """The time allowed for ``doctor`` to identify the faulty member. Some rules first need to collect

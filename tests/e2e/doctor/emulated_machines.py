@@ -21,7 +21,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Final
 
-from tests.harness.preload_library import build_preload_library
+from harness.preload_library import build_preload_library
 
 TEST_DIR: Final = Path(__file__).parent
 FAILPOINT_PORT: Final = 22381

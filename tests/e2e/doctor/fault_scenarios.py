@@ -13,13 +13,16 @@ from typing import Final, NamedTuple
 from unittest.mock import patch
 from urllib.request import ProxyHandler, Request, build_opener
 
+from harness.polling import wait_for
+from harness.random_seeds import make_rng
+from harness.wal_corruption import WalSegmentEditor
+from kvorum._common.private_files import write_private_file
+from kvorum._hosting.provisioning import ca
+from kvorum._hosting.provisioning.member_certificate import load_ca
+from kvorum._hosting.provisioning.member_dir import MemberDir
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client import rpc_methods
 from kvorum.client.errors import Error
-from kvorum.common.private_files import write_private_file
-from kvorum.pb import etcdserverpb as pb
-from kvorum.provisioning import ca
-from kvorum.provisioning.member_certificate import load_ca
-from kvorum.provisioning.member_dir import MemberDir
 from tests.e2e.doctor.availability_oracle import PeriodicClientThread
 from tests.e2e.doctor.clusters import (
     MEMBER_DIR,
@@ -28,9 +31,6 @@ from tests.e2e.doctor.clusters import (
     KvorumUpCluster,
 )
 from tests.e2e.doctor.emulated_machines import FAILPOINT_PORT, EmulatedMachine
-from tests.harness.polling import wait_for
-from tests.harness.random_seeds import make_rng
-from tests.harness.wal_corruption import WalSegmentEditor
 
 DOWN_PATTERN: Final = "not respond|not running|is down|stopped|majority"
 PARTITION_PATTERN: Final = "reach|cut off|connect|not respond"

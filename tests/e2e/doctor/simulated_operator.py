@@ -7,11 +7,11 @@ import re
 from time import monotonic
 from typing import Final, NamedTuple
 
+from harness.polling import wait_for
 from tests.e2e.doctor.clusters import EmulatedMachineCluster, EtcdFlagsCluster
 from tests.e2e.doctor.diagnosis_checks import run_doctor
 from tests.e2e.doctor.emulated_machines import EmulatedMachine, TerminalCommand
 from tests.e2e.doctor.fault_scenarios import ExpectedFaultDiagnosis
-from tests.harness.polling import wait_for
 
 RECOVERY_TIMEOUT_SECONDS: Final = 25.0
 """How long to wait for recovery after the operator's last action."""

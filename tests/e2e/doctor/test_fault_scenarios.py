@@ -23,14 +23,14 @@ from typing import Final
 
 import pytest
 
+from harness.prerequisites import require_prerequisite
+from harness.user_project import ROOT
 from tests.e2e.doctor.availability_oracle import WriteAvailabilityProber, start_background_load
 from tests.e2e.doctor.clusters import EmulatedMachineCluster, EtcdFlagsCluster, KvorumUpCluster
 from tests.e2e.doctor.diagnosis_checks import ScenarioResult, check_diagnosis
 from tests.e2e.doctor.emulated_machines import get_skip_reason
 from tests.e2e.doctor.fault_scenarios import SCENARIOS, FaultScenario, ScenarioContext
 from tests.e2e.doctor.simulated_operator import SimulatedOperator
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.user_project import ROOT
 
 DEFAULT_SCENARIOS: Final = (
     "kill_follower",

@@ -8,10 +8,10 @@ from functools import partial
 
 import pytest
 
+from harness.example_process import ExampleProcess
+from harness.member_process import MemberProcess
+from harness.server_fixtures import shared_server_factory, shared_server_kvorum  # noqa: F401 - fixtures
 from kvorum import Client
-from tests.harness.example_process import ExampleProcess
-from tests.harness.member_process import MemberProcess
-from tests.harness.server_fixtures import shared_server_factory, shared_server_kvorum  # noqa: F401 - fixtures
 
 ExampleRunner = Callable[..., ExampleProcess]
 

@@ -8,9 +8,9 @@ import subprocess
 
 import pytest
 
+from harness.example_process import EXAMPLES_DIR
+from harness.polling import HANG_SECONDS
 from kvorum.testing import Factory
-from tests.harness.example_process import EXAMPLES_DIR
-from tests.harness.polling import HANG_SECONDS
 
 GREETING = {"key": "Z3JlZXRpbmc=", "create_revision": "2", "mod_revision": "2", "version": "1"}
 HELLO = GREETING | {"value": "aGVsbG8="}

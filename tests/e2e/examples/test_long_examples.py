@@ -14,13 +14,13 @@ from urllib.request import urlopen
 
 import pytest
 
+from harness.example_process import ExampleProcess
+from harness.free_ports import free_port
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
+from harness.server_binaries import EtcdBinaries
+from harness.user_project import ROOT
 from kvorum import AccessDenied, Client, Put
-from tests.harness.example_process import ExampleProcess
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.server_binaries import EtcdBinaries
-from tests.harness.user_project import ROOT
 
 ExampleRunner = Callable[..., ExampleProcess]
 

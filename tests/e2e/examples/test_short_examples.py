@@ -6,9 +6,9 @@ import itertools
 import re
 from collections.abc import Callable
 
+from harness.example_process import ExampleProcess
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import Client, Put
-from tests.harness.example_process import ExampleProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 ExampleRunner = Callable[..., ExampleProcess]
 

@@ -14,11 +14,11 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
+from harness.example_process import EXAMPLES_DIR
+from harness.free_ports import free_port
+from harness.polling import wait_for
+from harness.simulated_hosts import BASE_ENV
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, TIMEOUT_SECONDS, send_signal
-from tests.harness.example_process import EXAMPLES_DIR
-from tests.harness.free_ports import free_port
-from tests.harness.polling import wait_for
-from tests.harness.simulated_hosts import BASE_ENV
 
 PROJECT = EXAMPLES_DIR / "django_project"
 # The long timeouts keep the servers from killing workers that start slowly on a busy machine.
@@ -175,7 +175,7 @@ class DjangoSite:
         return {
             pid
             for pid, line in self.find_processes().items()
-            if re.search(r"-m kvorum\.(autocluster|local_store)", line)
+            if re.search(r"-m kvorum\._hosting\.(autocluster|local_store)", line)
         }
 
     def wait_for_exit(self) -> dict[int, str]:

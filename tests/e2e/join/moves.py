@@ -6,6 +6,8 @@ import json
 from collections.abc import Sequence
 from typing import Any
 
+from harness.named_machines import Lan
+from harness.polling import wait_for
 from tests.e2e.up.bad_year import run_ctl
 from tests.e2e.up.writer_processes import (
     TIMEOUT_SECONDS,
@@ -13,8 +15,6 @@ from tests.e2e.up.writer_processes import (
     WriterFactory,
     allocate_addresses,
 )
-from tests.harness.named_machines import Lan
-from tests.harness.polling import wait_for
 
 HOST_NAMES = ("web1", "web2", "web3")
 

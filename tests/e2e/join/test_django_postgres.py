@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from harness.free_ports import free_port
+from harness.polling import wait_for
+from harness.postgres import DROP_PRIVILEGES, find_postgres_bin_dir
+from harness.prerequisites import require_prerequisite
 from tests.e2e.join.django_sites import DjangoSite
-from tests.harness.free_ports import free_port
-from tests.harness.polling import wait_for
-from tests.harness.postgres import DROP_PRIVILEGES, find_postgres_bin_dir
-from tests.harness.prerequisites import require_prerequisite
 
 FAILURES = 20
 AS_NOBODY = DROP_PRIVILEGES if os.geteuid() == 0 else []

@@ -16,11 +16,11 @@ from pathlib import Path
 
 import pytest
 
+from harness.free_ports import free_port
+from harness.polling import HANG_SECONDS, wait_for
+from harness.prerequisites import require_prerequisite, skip_unless
 from tests.e2e.join.django_sites import DjangoSite
 from tests.e2e.up.writer_processes import allocate_addresses, find_child_pids, is_running
-from tests.harness.free_ports import free_port
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.prerequisites import require_prerequisite, skip_unless
 
 SiteFactory = Callable[[], DjangoSite]
 

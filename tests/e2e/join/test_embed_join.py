@@ -17,16 +17,19 @@ from typing import Any
 
 import pytest
 
+from harness.free_ports import find_free_port_range
+from harness.polling import wait_for
+from harness.wal_corruption import WalSegmentEditor, flip_bit_in_middle_entry
 from kvorum import InvalidRequest, Unavailable, embed
-from kvorum.autocluster.node_addresses import (
+from kvorum._hosting.autocluster.node_addresses import (
     NodeAddressList,
     SystemResolver,
     address_from_peer_url,
     parse_address,
 )
-from kvorum.config.disk_and_cert_status import DiskAndCertStatus
-from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_certificate import load_member_config
+from kvorum._hosting.provisioning.errors import SetupError
+from kvorum._hosting.provisioning.member_certificate import load_member_config
+from kvorum._member.config.disk_and_cert_status import DiskAndCertStatus
 from kvorum.recipes import Counter
 from tests.e2e.up.writer_processes import (
     CLUSTER_SECRET,
@@ -42,9 +45,6 @@ from tests.e2e.up.writer_processes import (
     send_signal,
     start_all,
 )
-from tests.harness.free_ports import find_free_port_range
-from tests.harness.polling import wait_for
-from tests.harness.wal_corruption import WalSegmentEditor, flip_bit_in_middle_entry
 
 
 def get_voter_addresses(writer: WriterAppProcess) -> set[str]:

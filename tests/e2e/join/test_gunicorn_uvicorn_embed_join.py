@@ -22,12 +22,12 @@ from uuid import uuid4
 
 import pytest
 
-from kvorum.provisioning.member_dir import MemberDir
+from harness.free_ports import find_free_port_range, free_port
+from harness.polling import wait_for
+from harness.prerequisites import skip_unless
+from harness.simulated_hosts import BASE_ENV
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, find_child_pids, is_running, send_signal
-from tests.harness.free_ports import find_free_port_range, free_port
-from tests.harness.polling import wait_for
-from tests.harness.prerequisites import skip_unless
-from tests.harness.simulated_hosts import BASE_ENV
 
 TIMEOUT_SECONDS = 180
 SERVER_ARGUMENTS = {

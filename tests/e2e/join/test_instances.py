@@ -14,13 +14,13 @@ from urllib.request import urlopen
 
 import pytest
 
+from harness.certificates import CertificateAuthority
+from harness.free_ports import find_free_port_range, free_port
+from harness.named_machines import Lan
+from harness.polling import wait_for
+from harness.simulated_hosts import SimulatedHost, SimulatedHostFactory
 from kvorum import AccessDenied, Client
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, TIMEOUT_SECONDS
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.free_ports import find_free_port_range, free_port
-from tests.harness.named_machines import Lan
-from tests.harness.polling import wait_for
-from tests.harness.simulated_hosts import SimulatedHost, SimulatedHostFactory
 
 
 def start(host: SimulatedHost, *flags: str, config: dict[str, Any]) -> None:

@@ -21,9 +21,13 @@ from typing import Any
 
 import pytest
 
+from harness.named_machines import Lan, NamedMachine
+from harness.polling import wait_for
+from harness.s3_server import get_s3_environment
+from harness.simulated_hosts import BASE_ENV
 from kvorum import AccessDenied, Unavailable, embed
-from kvorum.provisioning.admin_access import AdminConnectionSettings
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._hosting.provisioning.admin_access import AdminConnectionSettings
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.join.moves import HOST_NAMES
 from tests.e2e.up.bad_year import (
     TIMEOUT_SECONDS,
@@ -36,10 +40,6 @@ from tests.e2e.up.bad_year import (
     wait_until_backed_up,
 )
 from tests.e2e.up.writer_processes import find_child_pids, is_running, send_signal
-from tests.harness.named_machines import Lan, NamedMachine
-from tests.harness.polling import wait_for
-from tests.harness.s3_server import get_s3_environment
-from tests.harness.simulated_hosts import BASE_ENV
 
 HTTP_PORT = 8000
 

@@ -8,6 +8,7 @@ import signal
 
 import pytest
 
+from harness.named_machines import SERVICE_NAME, Lan
 from tests.e2e.join.moves import (
     assign_addresses,
     create_on_lan,
@@ -25,7 +26,6 @@ from tests.e2e.up.writer_processes import (
     send_signal,
     start_all,
 )
-from tests.harness.named_machines import SERVICE_NAME, Lan
 
 
 def restart_with_stale_dns(writers: list[WriterAppProcess]) -> None:

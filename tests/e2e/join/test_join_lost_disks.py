@@ -5,8 +5,9 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from kvorum.member.backend import DB_FILE_NAME, Bucket
-from kvorum.provisioning.source_database import open_database_readonly
+from harness.named_machines import Lan
+from kvorum._hosting.provisioning.source_database import open_database_readonly
+from kvorum._member.backend import DB_FILE_NAME, Bucket
 from tests.e2e.join.moves import create_on_lan, create_on_loopback
 from tests.e2e.up.bad_year import back_up_now
 from tests.e2e.up.writer_processes import (
@@ -18,7 +19,6 @@ from tests.e2e.up.writer_processes import (
     read_ack_times,
     start_all,
 )
-from tests.harness.named_machines import Lan
 
 NEW_SECRET = "another-secret-just-as-guessable"
 RESTORED = "restored the state"

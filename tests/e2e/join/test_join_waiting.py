@@ -14,8 +14,12 @@ from typing import Any
 
 import pytest
 
+from harness.free_ports import free_port
+from harness.polling import wait_for
+from harness.simulated_hosts import BASE_ENV
+from harness.user_project import ROOT
 from kvorum import InvalidRequest, Unavailable, embed
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.up.bad_year import run_ctl, wait_for_advice
 from tests.e2e.up.writer_processes import (
     CLUSTER_SECRET,
@@ -27,10 +31,6 @@ from tests.e2e.up.writer_processes import (
     send_signal,
     start_all,
 )
-from tests.harness.free_ports import free_port
-from tests.harness.polling import wait_for
-from tests.harness.simulated_hosts import BASE_ENV
-from tests.harness.user_project import ROOT
 
 OTHER_SECRET = "another-secret-just-as-guessable"
 

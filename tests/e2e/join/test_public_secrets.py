@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from harness.simulated_hosts import SimulatedHostFactory
 from kvorum import embed
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.up.bad_year import run_ctl
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, TIMEOUT_SECONDS, allocate_addresses
-from tests.harness.simulated_hosts import SimulatedHostFactory
 
 PLACEHOLDER = "${KVORUM_CLUSTER_SECRET}"
 REFUSAL = "no cluster was created, because the secret contains"

@@ -13,9 +13,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
+from harness.polling import HANG_SECONDS, wait_for
+from harness.simulated_hosts import BASE_ENV
 from tests.e2e.up.writer_processes import is_running, send_signal
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.simulated_hosts import BASE_ENV
 
 OPEN: Final = "from kvorum import embed\ndb = embed.local('data', timeout=60)\n"
 _NAMESPACES: Final = ("unshare", "--net", "--pid", "--mount", "--fork", "--mount-proc")
@@ -91,9 +91,11 @@ class Machine:
                     found.append(int(process.name))
         return found
 
-    def find_members(self, module: str = "kvorum.local_store") -> list[int]:
-        """Return the members, without children that have not replaced their program yet."""
-        found = self.find_processes(f"-m\0{module}\0")
+    def find_members(self, package: str = "local_store") -> list[int]:
+        """Return the members of any release, without children that have not replaced their program
+        yet."""
+        found = self.find_processes(f"-m\0kvorum._hosting.{package}\0")
+        found += self.find_processes(f"-m\0kvorum.{package}\0")
         return [pid for pid in found if _read_parent(pid) not in found]
 
     def kill_all(self) -> None:

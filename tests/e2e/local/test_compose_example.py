@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import shutil
 
+from harness.polling import wait_for
+from harness.prerequisites import skip_unless
+from harness.user_project import ROOT
 from tests.e2e.local.stores import Machine, can_create_containers, kill
-from tests.harness.polling import wait_for
-from tests.harness.prerequisites import skip_unless
-from tests.harness.user_project import ROOT
 
 REQUEST = """
 import web

@@ -15,14 +15,14 @@ from pathlib import Path
 
 import pytest
 
+from harness.polling import HANG_SECONDS, LONG_TTL, wait_for
 from kvorum import Client
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.local.releases import create_release
 from tests.e2e.local.stores import OPEN, Machine, read_line
 from tests.e2e.ui.test_ui_command import fetch_status, run_ui
 from tests.e2e.up.bad_year import run_ctl, wait_for_advice
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
-from tests.harness.polling import HANG_SECONDS, LONG_TTL, wait_for
 
 LOG = "import logging\nlogging.basicConfig(level='INFO', filename='log')\n"
 APPLICATION = """
@@ -123,7 +123,7 @@ def test_gunicorn_is_deployed_with_new_environments(
         [f"{join}, address={one!r})" for one in addresses] if mode == "join" else ["local('data')"]
     )
     sites = [Site(machine, f"site{number}", call) for number, call in enumerate(calls)]
-    module = "kvorum.autocluster" if mode == "join" else "kvorum.local_store"
+    package = "autocluster" if mode == "join" else "local_store"
     acknowledged, failed, stop = [], [], threading.Event()
 
     def write() -> None:
@@ -134,7 +134,7 @@ def test_gunicorn_is_deployed_with_new_environments(
             (acknowledged if is_written else failed).append(f"written/{number}")
 
     def list_members_of(python: Path) -> list[int]:
-        return [pid for pid in machine.find_members(module) if str(python) in read_command(pid)]
+        return [pid for pid in machine.find_members(package) if str(python) in read_command(pid)]
 
     with ExitStack() as stack:
         python = create_release(machine.directory / "release0")

@@ -15,15 +15,15 @@ from pathlib import Path
 
 import pytest
 
+from harness.polling import HANG_SECONDS, LONG_TTL, wait_for
+from harness.prerequisites import skip_unless
+from harness.server_binaries import EtcdBinaries
 from kvorum import Client, Error, InvalidRequest, embed
-from kvorum.common.member_env_file import read_env_file_or_empty
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._common.member_env_file import read_env_file_or_empty
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.local.stores import OPEN, Machine, can_create_containers, kill, read_line
 from tests.e2e.up.bad_year import run_ctl
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses, send_signal
-from tests.harness.polling import HANG_SECONDS, LONG_TTL, wait_for
-from tests.harness.prerequisites import skip_unless
-from tests.harness.server_binaries import EtcdBinaries
 
 NOBODY = 65534
 
@@ -69,7 +69,7 @@ def test_tools_work_but_cannot_make_it_a_cluster(machine: Machine, etcd35: EtcdB
     ):
         command = [etcd35.etcdctl, *arguments, f"--command-timeout={HANG_SECONDS}s", "get", "key"]
         assert subprocess.check_output(command, env=env, cwd=machine.data_dir) == b"key\nvalue\n"
-    assert not machine.find_processes("kvorum.sidecar")
+    assert not machine.find_processes("kvorum._operations.sidecar")
     assert "local" in run_ctl(member_dir, "kvorumctl doctor -w json", code=None)
     for command in (
         "member add b --peer-urls=http://127.0.0.1:1",
@@ -249,7 +249,7 @@ def test_store_that_a_script_has_filled_with_history_recovers(machine: Machine) 
     fill = """
 import os
 from kvorum import Error
-from kvorum.provisioning.cluster_settings import set_setting
+from kvorum._hosting.provisioning.cluster_settings import set_setting
 set_setting(db, "quota-backend-bytes", "4MiB")
 try:
     while True:

@@ -8,9 +8,9 @@ from typing import Final
 
 import pytest
 
+from harness.polling import wait_for
 from tests.e2e.local.stores import Machine
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
-from tests.harness.polling import wait_for
 
 pytestmark = pytest.mark.slow
 

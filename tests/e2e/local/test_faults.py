@@ -22,18 +22,18 @@ from typing import Any, Final
 
 import pytest
 
+from harness.member_process import KVORUM_BINARY
+from harness.polling import HANG_SECONDS, wait_for
+from harness.random_seeds import make_rng
 from kvorum import embed
 from tests.e2e.local.releases import create_release
 from tests.e2e.local.stores import C_FORK, OPEN, Machine, can_create_containers, kill, read_line
 from tests.e2e.up.writer_processes import find_child_pids, send_signal
-from tests.harness.member_process import KVORUM_BINARY
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.random_seeds import make_rng
 
 WORKERS: Final = 3
 LIST_KEYS: Final = f"""{OPEN}
 import json
-from kvorum.common.clocks import boottime
+from kvorum._common.clocks import boottime
 before = boottime()
 keys = [entry.key for entry in db.with_options(timeout=60).range(prefix="")]
 print(json.dumps([before, keys, boottime()]))

@@ -8,13 +8,13 @@ from shutil import which
 
 import pytest
 
+from harness.free_ports import find_free_port_range
+from harness.member_process import KVORUM_BINARY
+from harness.prerequisites import require_prerequisite
 from kvorum import embed
-from kvorum.net.tls.self_signed import ensure_self_signed_certificate
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._hosting.provisioning.member_dir import MemberDir
+from kvorum._wire.net.tls.self_signed import ensure_self_signed_certificate
 from tests.e2e.up.writer_processes import CLUSTER_SECRET
-from tests.harness.free_ports import find_free_port_range
-from tests.harness.member_process import KVORUM_BINARY
-from tests.harness.prerequisites import require_prerequisite
 
 pytestmark = pytest.mark.realtime
 

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from harness.polling import wait_for
+from harness.random_seeds import make_rng
 from kvorum import AccessDenied, InvalidRequest, Unavailable, embed
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.local.stores import OPEN, Machine
 from tests.e2e.up.bad_year import run_ctl
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, TIMEOUT_SECONDS, allocate_addresses
-from tests.harness.polling import wait_for
-from tests.harness.random_seeds import make_rng
 
 
 def create_local(directory: Path) -> None:
@@ -66,7 +66,7 @@ def test_wrong_clock_does_not_lock_a_cluster_out(machine: Machine, hours: int) -
     """OpenSSL checks the certificates by the right clock, as it does once that is corrected."""
     (machine.directory / "sitecustomize.py").write_text(f"""
 import datetime
-from kvorum.provisioning import ca
+from kvorum._hosting.provisioning import ca
 
 class WrongClock(datetime.datetime):
     @classmethod

@@ -10,14 +10,14 @@ from typing import Final
 
 import pytest
 
+from harness.polling import HANG_SECONDS
+from harness.prerequisites import skip_unless
 from kvorum import InvalidRequest, embed
-from kvorum.config import ConfigError
+from kvorum._member.config import ConfigError
 from kvorum.integrations.stores import connect
 from tests.e2e.local.stores import Machine, can_create_containers
 from tests.e2e.local.test_modes import open_store, run_until_refused
 from tests.e2e.up.writer_processes import allocate_addresses
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.prerequisites import skip_unless
 
 pytestmark = pytest.mark.slow
 

@@ -17,15 +17,15 @@ from typing import NamedTuple
 
 import pytest
 
+from harness.polling import HANG_SECONDS, wait_for
+from harness.random_seeds import make_rng
 from kvorum import Client, Get
-from kvorum.common.clocks import boottime
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._common.clocks import boottime
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.local.memory.history import History, check, load_journals
 from tests.e2e.local.stores import kill, read_line
 from tests.e2e.up.bad_year import run_ctl
 from tests.e2e.up.writer_processes import send_signal
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.random_seeds import make_rng
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux shares the memory")
 

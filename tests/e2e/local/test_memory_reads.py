@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from harness.gevent_support import GEVENT_PATCH_LINE
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import Client, Get, embed
 from tests.e2e.local.memory.probes import from_memory, record_requests
 from tests.e2e.local.stores import OPEN, can_create_containers, kill
-from tests.harness.gevent_support import GEVENT_PATCH_LINE
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux shares the memory")
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from harness.polling import HANG_SECONDS
+from harness.simulated_hosts import BASE_ENV
 from kvorum import InvalidRequest, embed
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.simulated_hosts import BASE_ENV
 
 BIN_DIR = Path(sys.executable).parent
 OWNERS = {"local": "embed.local", "join": "embed.join", "up": "`kvorum up`"}

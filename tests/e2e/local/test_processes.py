@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
+from harness.polling import HANG_SECONDS, LONG_TTL, wait_for
+from harness.prerequisites import skip_unless
 from kvorum import Client, Unavailable, embed
-from kvorum.embed.app.supervisor import MemberSupervisor
+from kvorum.embed.supervisor import MemberSupervisor
 from kvorum.recipes import Queue
 from tests.e2e.local.stores import OPEN, Machine, kill
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses, send_signal
-from tests.harness.polling import HANG_SECONDS, LONG_TTL, wait_for
-from tests.harness.prerequisites import skip_unless
 
 FORKING_PROGRAM = """
 import os, signal, sys, time
@@ -103,9 +103,7 @@ def test_member_keeps_nothing_of_its_starter(machine: Machine, mode: str) -> Non
     arguments = f"{allocate_addresses(1)!r}, secret={CLUSTER_SECRET!r}, members=1, "
     call = f"db = embed.{mode}({arguments if mode == 'join' else ''}data_dir=data, timeout=60)"
     starter = machine.hold(ODD_STARTER + call, stderr=subprocess.STDOUT)
-    (member,) = machine.find_members(
-        "kvorum.local_store" if mode == "local" else "kvorum.autocluster"
-    )
+    (member,) = machine.find_members("local_store" if mode == "local" else "autocluster")
     machine.hold(f"from kvorum import embed\ndata = 'data'\n{call}")
     starter.communicate(timeout=HANG_SECONDS)  # until its output is closed
     assert os.readlink(f"/proc/{member}/cwd") == "/"
@@ -205,7 +203,9 @@ def test_member_outlives_the_link_through_which_it_was_started(machine: Machine)
 def test_only_one_process_restarts_the_member(machine: Machine) -> None:
     code = f"import logging\nlogging.basicConfig(level='INFO', filename='log')\n{OPEN}"
     # On a slow machine, the others would give up waiting.
-    patient = "from kvorum.embed.app import restart_policy\nrestart_policy.MAX_YIELDS = 10**6\n"
+    patient = (
+        "from kvorum._hosting.attachment import restart_policy\nrestart_policy.MAX_YIELDS = 10**6\n"
+    )
     for _ in range(4):
         machine.hold(patient + code)
     for _ in range(2):

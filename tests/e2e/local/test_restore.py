@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
+from harness.polling import HANG_SECONDS, wait_for
+from harness.user_project import ROOT
 from kvorum import AccessDenied, Client, InvalidRequest, embed
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.local.stores import Machine
 from tests.e2e.up.bad_year import run_ctl
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.user_project import ROOT
 
 
 def join(directory: Path, secret: str = CLUSTER_SECRET, **options: str) -> Client:

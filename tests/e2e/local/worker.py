@@ -18,7 +18,7 @@ from contextlib import suppress
 from itertools import count
 
 from kvorum import LeaseLost, OutcomeUnknown, Put, Unavailable, WaitTimeout, embed
-from kvorum.common.clocks import boottime
+from kvorum._common.clocks import boottime
 
 OWN_TTL, SHARED_TTL, PATIENCE = 90, 2, 60
 name, journal_path, kind = sys.argv[1:]

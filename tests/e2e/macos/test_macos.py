@@ -178,4 +178,4 @@ def test_only_one_module_syncs_files() -> None:
     package = Path(kvorum.__file__).parent
     sync_call = re.compile(rb"\bos\.f(data)?sync\b")
     modules = [path for path in package.rglob("*.py") if sync_call.search(path.read_bytes())]
-    assert modules == [package / "common" / "fsync.py"]
+    assert modules == [package / "_common" / "fsync.py"]

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 import kvorum
+from harness.compiled_module_list import ROOT, list_compiled_modules
 from kvorum import compiled_modules
-from kvorum.member.api.gateway import jsonpb
-from tests.harness.compiled_module_list import ROOT, list_compiled_modules
+from kvorum._member.api.gateway import jsonpb
 
 PACKAGE_DIR = Path(kvorum.__file__).parent
 IS_BUILT = any(PACKAGE_DIR.rglob("*.so")) and not compiled_modules.is_build_stale()
@@ -59,7 +59,7 @@ def test_environment_variable_disables_compiled_modules(checkout: Path):
 
 
 @needs_build
-@pytest.mark.parametrize("source", ["member/raft/core.py", "cli/server/main.py"])
+@pytest.mark.parametrize("source", ["_member/raft/core.py", "_cli/server/main.py"])
 def test_editing_source_disables_compiled_modules(checkout: Path, source: str):
     with open(checkout / "kvorum" / source, "a") as file:
         file.write("\n")
@@ -68,7 +68,7 @@ def test_editing_source_disables_compiled_modules(checkout: Path, source: str):
 
 @needs_build
 def test_deleting_source_disables_compiled_modules(checkout: Path):
-    (checkout / "kvorum" / "common" / "gocompat" / "durations.py").unlink()
+    (checkout / "kvorum" / "_common" / "gocompat" / "durations.py").unlink()
     assert probe_compiled_in_use(checkout) == "False"
 
 
@@ -86,8 +86,8 @@ def test_interpreted_classes_do_not_subclass_compiled_classes():
     """mypyc does not allow an interpreted class to subclass a compiled one. The mistake is easy to
     miss, because no error is raised until the subclass is instantiated."""
     compiled_names = {".".join(path.with_suffix("").parts[1:]) for path in list_compiled_modules()}
-    assert "kvorum.member.raft.core" in compiled_names
-    assert "kvorum.common.metrics.definitions" in compiled_names
+    assert "kvorum._member.raft.core" in compiled_names
+    assert "kvorum._common.metrics.definitions" in compiled_names
     violations = []
     for path in PACKAGE_DIR.rglob("*.py"):
         module = ".".join(("kvorum", *path.relative_to(PACKAGE_DIR).with_suffix("").parts))

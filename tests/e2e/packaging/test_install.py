@@ -16,14 +16,14 @@ import pytest
 from packaging.requirements import Requirement
 from uv import find_uv_bin
 
+from harness.compiled_module_list import replace_compiled_module_list
+from harness.doc_sections import read_command_blocks
+from harness.free_ports import find_free_port_pair
+from harness.prerequisites import require_prerequisite
+from harness.user_project import ROOT
 from scripts.release import EXCLUDED_ENV_VARS, copy_sources
-from tests.harness.compiled_module_list import replace_compiled_module_list
-from tests.harness.doc_sections import read_command_blocks
-from tests.harness.free_ports import find_free_port_pair
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.user_project import ROOT
 
-MODULES_TO_COMPILE = {"common": "fair_queue key_ranges"}
+MODULES_TO_COMPILE = {"_common": "fair_queue key_ranges"}
 """Compiling all modules takes minutes. The rest are covered by `make setup`, which uses the same
 mypy version and also has no access to third-party libraries."""
 COMPILE_COMMAND = "KVORUM_COMPILE=1 pip install '.[server]'"
@@ -126,7 +126,7 @@ def test_each_installation_builds_current_sources(tmp_path: Path, installer: str
     assert "Compiled: no" in installation.install(KVORUM_COMPILE="0")
     assert installation.install().endswith("Compiled: yes\n")
 
-    modules = ("client.errors", "cli.server.main", "common.fair_queue")
+    modules = ("client.errors", "_cli.server.main", "_common.fair_queue")
     for module in modules:
         installation.change(module)
     installation.uninstall()
@@ -152,8 +152,8 @@ def test_client_alone_follows_clone(tmp_path: Path, installer: str) -> None:
     ("extras", "env", "module"),
     [
         ("", {"KVORUM_COMPILE": "0"}, "client.errors"),
-        ("[server]", {"KVORUM_COMPILE": "0"}, "cli.server.main"),
-        pytest.param("[server]", {}, "common.fair_queue", marks=pytest.mark.long),
+        ("[server]", {"KVORUM_COMPILE": "0"}, "_cli.server.main"),
+        pytest.param("[server]", {}, "_common.fair_queue", marks=pytest.mark.long),
     ],
     ids=["client", "sources", "compiled"],
 )
@@ -163,7 +163,7 @@ def test_uv_project_rebuilds_only_after_change(
     installation = Installation(tmp_path, "uv")
     installation.env |= env
     uv = ("uv", "--directory", installation.create_uv_project(extras))
-    installation.run(sys.executable, "-m", "compileall", "src/kvorum/common")  # as `make run` does
+    installation.run(sys.executable, "-m", "compileall", "src/kvorum/_common")  # as `make run` does
     assert installation.run(*uv, "run", "python", "-c", f"import kvorum.{module}") == ""
     if extras:
         version = installation.run(*uv, "run", "kvorum", "--version")
@@ -185,7 +185,7 @@ def test_uv_project_is_deployed_without_clone(tmp_path: Path) -> None:
     script = " && ".join((f"cd {project}", *read_commands("Build wheels", 2)))
     script = script.replace("../kvorum", f"../{installation.clone.name}")
     installation.run("sh", "-c", script)
-    installation.change("common.fair_queue")
+    installation.change("_common.fair_queue")
     installation.run("sh", "-c", script)
 
     release = copytree(project, tmp_path / "releases/1", ignore=ignore_patterns(".venv"))
@@ -193,7 +193,7 @@ def test_uv_project_is_deployed_without_clone(tmp_path: Path) -> None:
     installation.clone = installation.clone.rename(tmp_path / "elsewhere")
     run = ("uv", "--directory", release, "run", "--locked")
     assert "Compiled: yes" in installation.run(*run, "kvorum", "--version", CC="missing-cc")
-    check = "import celery; from kvorum.common.fair_queue import UPGRADED"
+    check = "import celery; from kvorum._common.fair_queue import UPGRADED"
     installation.run(*run, "python", "-c", check)
 
 

@@ -8,19 +8,19 @@ from random import Random
 
 import pytest
 
-from kvorum.member.backend.lmdb_pages import read_newest_meta_page
-from kvorum.member.mvcc.index.file_manager import FLUSH_THRESHOLD_CHANGES
-from kvorum.pb import insightpb
-from tests.harness.grpc_client import DEFRAGMENT, PUT, RANGE, TXN, RpcMethod
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.prerequisites import skip_unless
-from tests.harness.process_cluster import (
+from harness.grpc_client import DEFRAGMENT, PUT, RANGE, TXN, RpcMethod
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
+from harness.prerequisites import skip_unless
+from harness.process_cluster import (
     assert_same_state,
     call_member,
     format_initial_cluster,
     move_leader,
 )
+from kvorum._member.backend.lmdb_pages import read_newest_meta_page
+from kvorum._member.mvcc.index.file_manager import FLUSH_THRESHOLD_CHANGES
+from kvorum._wire.pb import insightpb
 
 SPACE = RpcMethod("/insightpb.Insight/Space", insightpb.SpaceRequest, insightpb.SpaceResponse)
 EMULATION_SLOWDOWN = 10

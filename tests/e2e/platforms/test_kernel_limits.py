@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.backend import Backend
-from kvorum.member.backend.defrag import estimate_repack_gain
-from tests.harness.preload_library import build_preload_library
+from harness.preload_library import build_preload_library
+from kvorum._member.backend import Backend
+from kvorum._member.backend.defrag import estimate_repack_gain
 
 PRELUDE = """
 import asyncio, os, resource
 from pathlib import Path
-from kvorum.member.backend import Backend
+from kvorum._member.backend import Backend
 """
 LIMIT_TO_39_BITS = "resource.setrlimit(resource.RLIMIT_AS, (1 << 39, 1 << 39))"
 
@@ -38,7 +38,7 @@ def test_other_processes_read_both_files_with_39_bits(tmp_path: Path) -> None:
     size = backend.size()
     backend.close()
     script = f"""
-from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase, ReadOnlyIndexFile
+from kvorum._member.backend.cross_process_reader import ReadOnlyDatabase, ReadOnlyIndexFile
 {LIMIT_TO_39_BITS}
 database = ReadOnlyDatabase(Path("db"))
 index = ReadOnlyIndexFile(Path({backend.index_file.path.name!r}), ["table"])
@@ -63,7 +63,7 @@ for name in "abcde":
 @pytest.mark.parametrize("page_bytes", [4096, 16384, 65536])
 def test_estimated_record_sizes_match_the_file(tmp_path: Path, page_bytes: int) -> None:
     script = """
-from kvorum.sidecar.insight.prefix_sizes import estimate_size_on_disk
+from kvorum._operations.sidecar.insight.prefix_sizes import estimate_size_on_disk
 for size in (2200, 17_000):
     backend = Backend(Path(str(size)))
     for number in range(500):

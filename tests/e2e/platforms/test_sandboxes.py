@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.grpc_client import COMPACT, DEFRAGMENT, PUT
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.process_cluster import call_member
-from tests.harness.seccomp import make_filter_prefix
+from harness.grpc_client import COMPACT, DEFRAGMENT, PUT
+from harness.member_process import MemberFactory, MemberProcess
+from harness.process_cluster import call_member
+from harness.seccomp import make_filter_prefix
 
 RESOURCE_CALLS = ("setpriority", "setrlimit", "ioprio_set", "sched_setaffinity")
 HINT_CALLS = ("fadvise64", "fallocate", "io_setup", "madvise", "mincore", "prctl", "setitimer")
@@ -38,7 +38,7 @@ def start_with_prefix(member: MemberProcess, prefix: Sequence[str]) -> None:
 
 
 def find_sidecar(member: MemberProcess) -> int:
-    command = ["pgrep", f"--parent={member.process.pid}", "--full", "kvorum.sidecar"]
+    command = ["pgrep", f"--parent={member.process.pid}", "--full", "kvorum._operations.sidecar"]
     return int(subprocess.check_output(command))
 
 

@@ -33,9 +33,9 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+from harness.polling import HANG_SECONDS
 from tests.e2e.power import drive
 from tests.e2e.power.drive import BLOCK, LOSSES, SECTOR
-from tests.harness.polling import HANG_SECONDS
 
 MKFS_COMMANDS = {
     "ext4": ["mkfs.ext4", "-qF", "-b4096", "-Elazy_itable_init=0,lazy_journal_init=0"],

@@ -11,7 +11,7 @@ from copy import deepcopy
 from pathlib import Path
 
 from kvorum import Error
-from kvorum.common.exit_codes import EXIT_FAILED, EXIT_LOG_LOST
+from kvorum._common.exit_codes import EXIT_FAILED, EXIT_LOG_LOST
 from tests.e2e.power.cuts import Run
 from tests.e2e.power.disk import Disk, mount
 from tests.e2e.power.drive import BLOCK

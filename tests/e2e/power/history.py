@@ -9,10 +9,10 @@ import zlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from harness.polling import wait_for
 from kvorum import Client, Error
 from tests.e2e.power.disk import END, now
 from tests.e2e.power.members import Member
-from tests.harness.polling import wait_for
 
 Content = dict[str, tuple[int, int]]
 """The checksum and the revision of each key."""

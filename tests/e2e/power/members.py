@@ -13,11 +13,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from unittest import mock
 
+from harness.free_ports import find_free_port_range
+from harness.member_process import KVORUM_BINARY
+from harness.polling import HANG_SECONDS, WaitTimeoutError, wait_for
 from kvorum import Client, Error
 from tests.e2e.power.disk import Disk
-from tests.harness.free_ports import find_free_port_range
-from tests.harness.member_process import KVORUM_BINARY
-from tests.harness.polling import HANG_SECONDS, WaitTimeoutError, wait_for
 
 SECRET = os.urandom(16).hex()
 

@@ -11,18 +11,18 @@ from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from kvorum.pb import insightpb, mvccpb
+from harness.etcd37_build import ensure_etcd37
+from harness.grpc_client import GrpcClient
+from harness.member_process import KVORUM_BINARY
+from harness.polling import wait_for
+from harness.seccomp import make_filter_prefix
+from kvorum._wire.pb import insightpb, mvccpb
 from tests.e2e.power.cuts import Run
 from tests.e2e.power.disk import Disk, now
 from tests.e2e.power.drive import LOSSES
 from tests.e2e.power.history import MEDIUM, MIXED, SMALL, Content, Sizes, read_content
 from tests.e2e.power.members import Member, sort_leader_first, start_all
-from tests.harness.etcd37_build import ensure_etcd37
-from tests.harness.grpc_client import GrpcClient
-from tests.harness.member_process import KVORUM_BINARY
-from tests.harness.polling import wait_for
-from tests.harness.seccomp import make_filter_prefix
-from tests.integration.backup.archive_fixture import ArchiveFixture
+from tests.integration.operations.backup.archive_fixture import ArchiveFixture
 
 FEW_ENTRIES = "--snapshot-count=40"
 

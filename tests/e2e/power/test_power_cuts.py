@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.prerequisites import skip_unless
 from tests.e2e.power import disk, faults, scenarios
-from tests.harness.prerequisites import skip_unless
 
 ROOT = Path(__file__).parents[3]
 

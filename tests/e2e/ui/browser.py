@@ -15,9 +15,9 @@ from typing import Any, Final
 
 from playwright.sync_api import Browser, Error, Locator, Page, Route, expect, sync_playwright
 
+from harness.preload_library import build_preload_library
+from harness.user_project import ROOT
 from tests.e2e.ui.fake_responses import HEALTHY_TIME, Json
-from tests.harness.preload_library import build_preload_library
-from tests.harness.user_project import ROOT
 
 CHROMIUM_PATH: Final = shutil.which("chromium-headless-shell")
 """The path to Chromium's headless shell. Loading a page in it is half as expensive as in the full

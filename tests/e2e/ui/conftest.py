@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from harness.prerequisites import require_prerequisite
 from kvorum.testing import Factory, Member
 from scripts.ui.npm_packages import NpmInstallError, install_npm_packages
-from tests.harness.prerequisites import require_prerequisite
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 import pyrage
 from playwright.sync_api import expect
 
+from harness.member_process import MemberFactory
+from harness.polling import wait_for
+from harness.process_cluster import start_cluster
 from kvorum.testing import Factory
 from tests.e2e.ui.fake_responses import BACKUPS_RESPONSE, Json, make_cluster_responses
 from tests.e2e.ui.gateway_client import call_gateway, get_kvs, put_key
 from tests.e2e.ui.user_shell import AWKWARD, UserShell
-from tests.harness.member_process import MemberFactory
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import start_cluster
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page

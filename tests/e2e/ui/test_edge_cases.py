@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from playwright.sync_api import Route, expect
 
-from kvorum.common.reserved_names import AUTOPILOT_PAUSED_ROLE
+from harness.grpc_client import ROLE_ADD, GrpcClient
+from kvorum._common.reserved_names import AUTOPILOT_PAUSED_ROLE
 from kvorum.testing import Factory
 from tests.e2e.ui.fake_responses import (
     DEGRADED_TIME,
@@ -23,7 +24,6 @@ from tests.e2e.ui.fake_responses import (
     make_members_response,
     to_epoch_ms,
 )
-from tests.harness.grpc_client import ROLE_ADD, GrpcClient
 
 if TYPE_CHECKING:
     from tests.e2e.ui.browser import DashboardTab

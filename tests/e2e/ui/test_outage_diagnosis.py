@@ -17,12 +17,12 @@ from typing import Any, Final
 
 import pytest
 
+from harness.polling import wait_for
+from harness.prerequisites import require_prerequisite
 from kvorum import Client
 from kvorum.client.errors import Error
 from kvorum.testing import Cluster, Factory
 from tests.e2e.ui.gateway_client import PASSWORD, call_gateway, enable_auth
-from tests.harness.polling import wait_for
-from tests.harness.prerequisites import require_prerequisite
 
 pytest.importorskip("playwright", reason="Playwright is missing: run `make setup`")
 

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import pytest
 
+from harness.polling import wait_for
 from kvorum.testing import Cluster, Member
-from tests.harness.polling import wait_for
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page

@@ -20,7 +20,7 @@ from kvorum.recipes import Partitions, Queue, ReadWriteLock, Semaphore
 from kvorum.testing import Member
 from tests.e2e.ui.test_ui_command import THIS_PROCESS, run_ui
 from tests.e2e.ui.user_shell import UserShell
-from tests.integration.sidecar.insight.task_keys import HOUR, TaskKeys
+from tests.integration.operations.sidecar.insight.task_keys import HOUR, TaskKeys
 
 if TYPE_CHECKING:
     from tests.e2e.ui.browser import DashboardTab

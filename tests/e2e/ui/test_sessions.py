@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 import pytest
 from playwright.sync_api import Route, expect
 
+from harness.polling import wait_for
 from kvorum.client import Client
 from kvorum.testing import Factory, Member
 from tests.e2e.ui.gateway_client import PASSWORD, enable_auth
-from tests.harness.polling import wait_for
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page

@@ -13,7 +13,7 @@ from kvorum.testing import Factory, Member
 
 pytestmark = pytest.mark.realtime
 
-STATIC_DIR = Path(kvorum.__file__).parent / "sidecar" / "ui"
+STATIC_DIR = Path(kvorum.__file__).parent / "_operations" / "sidecar" / "ui"
 MAX_TOTAL_BYTES = 300_000
 """Limit on the combined transfer size of all dashboard files."""
 

@@ -17,19 +17,19 @@ from urllib.parse import quote
 import pytest
 from playwright.sync_api import expect
 
+from harness.free_ports import free_port
+from harness.polling import wait_for
+from harness.simulated_hosts import SimulatedHost
 from kvorum import Client, embed
-from kvorum.cli.ctl import doctor
-from kvorum.pb import insightpb as pb
-from kvorum.sidecar.dashboard import UI_DIRECTORY
-from kvorum.sidecar.insight.rules import commands as finding_commands
+from kvorum._cli.ctl import doctor
+from kvorum._operations.sidecar.dashboard import UI_DIRECTORY
+from kvorum._operations.sidecar.insight.rules import commands as finding_commands
+from kvorum._wire.pb import insightpb as pb
 from kvorum.testing import Factory
 from tests.e2e.ui.fake_responses import make_cluster_responses
 from tests.e2e.ui.test_ui_command import run_ui
 from tests.e2e.ui.user_shell import AWKWARD, UserShell
-from tests.harness.free_ports import free_port
-from tests.harness.polling import wait_for
-from tests.harness.simulated_hosts import SimulatedHost
-from tests.integration.sidecar.insight.task_keys import TaskKeys
+from tests.integration.operations.sidecar.insight.task_keys import TaskKeys
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page

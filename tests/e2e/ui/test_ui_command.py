@@ -21,13 +21,13 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import expect
 
+from harness.free_ports import find_free_port_range
+from harness.polling import wait_for
 from kvorum import Client, embed
-from kvorum.cli.ctl import ui
-from kvorum.cli.framework.errors import CommandError
+from kvorum._cli.ctl import ui
+from kvorum._cli.framework.errors import CommandError
 from kvorum.testing import Factory, Member
 from tests.e2e.ui.gateway_client import PASSWORD, call_gateway, enable_auth
-from tests.harness.free_ports import find_free_port_range
-from tests.harness.polling import wait_for
 
 if TYPE_CHECKING:
     from tests.e2e.ui.browser import DashboardTab

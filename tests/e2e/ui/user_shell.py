@@ -6,9 +6,9 @@ import os
 import subprocess
 from pathlib import Path
 
-from tests.harness.member_process import KVORUM_BINARY
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.simulated_hosts import BASE_ENV
+from harness.member_process import KVORUM_BINARY
+from harness.polling import HANG_SECONDS
+from harness.simulated_hosts import BASE_ENV
 
 AWKWARD = '''it's a "$name"'''
 """A name that a shell changes or splits unless it is quoted properly."""

@@ -12,10 +12,10 @@ from collections.abc import Callable, Collection, Sequence
 from itertools import accumulate, count
 from typing import NamedTuple, Self
 
-from kvorum.provisioning.member_dir import MemberDir
-from tests.harness.forkserver import run_cli_tool
-from tests.harness.polling import wait_for
-from tests.harness.simulated_hosts import BASE_ENV
+from harness.forkserver import run_cli_tool
+from harness.polling import wait_for
+from harness.simulated_hosts import BASE_ENV
+from kvorum._hosting.provisioning.member_dir import MemberDir
 
 TIMEOUT_SECONDS = 120.0
 KEY_PREFIX = "/writes/"

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from harness.named_machines import Lan
+from harness.network_namespaces import get_netns_skip_reason
+from harness.prerequisites import require_prerequisite
+from harness.s3_server import ProxiedS3Bucket
+from harness.simulated_hosts import SimulatedHostFactory
 from tests.e2e.up.writer_processes import WriterAppProcess, WriterFactory, kill_all
-from tests.harness.named_machines import Lan
-from tests.harness.network_namespaces import get_netns_skip_reason
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.s3_server import ProxiedS3Bucket
-from tests.harness.simulated_hosts import SimulatedHostFactory
 
 
 @pytest.fixture

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from harness.polling import wait_for
+from harness.simulated_hosts import SimulatedHostFactory
 from kvorum import InvalidRequest, embed
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.up.bad_year import back_up_now, run_ctl, wait_for_advice
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, TIMEOUT_SECONDS, allocate_addresses
-from tests.harness.polling import wait_for
-from tests.harness.simulated_hosts import SimulatedHostFactory
 
 NEW_SECRET = "another-secret-just-as-guessable"
 

@@ -9,15 +9,19 @@ from pathlib import Path
 import pyrage
 import pytest
 
+from harness.member_process import KVORUM_BINARY, MemberFactory
+from harness.process_cluster import format_initial_cluster, start_members
+from harness.simulated_hosts import SimulatedHostFactory
 from kvorum import InvalidRequest, embed
-from kvorum.provisioning.backup_setup import BackupSetup, load_backup_config, stage_backup_config
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._hosting.provisioning.backup_setup import (
+    BackupSetup,
+    load_backup_config,
+    stage_backup_config,
+)
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.up.bad_year import back_up_now
 from tests.e2e.up.test_repeated_restores import put, run, wait_for_backup
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
-from tests.harness.member_process import KVORUM_BINARY, MemberFactory
-from tests.harness.process_cluster import format_initial_cluster, start_members
-from tests.harness.simulated_hosts import SimulatedHostFactory
 
 
 def create_identity(path: Path) -> str:

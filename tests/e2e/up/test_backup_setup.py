@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.server import systemd_install
-from kvorum.common.private_files import read_text_or_empty, write_private_file
-from kvorum.provisioning import backup_setup
-from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_dir import MemberDir
-from tests.harness.free_ports import free_port
-from tests.harness.polling import wait_for
-from tests.harness.simulated_hosts import BASE_ENV, TIMEOUT_SECONDS, SimulatedHostFactory
+from harness.free_ports import free_port
+from harness.polling import wait_for
+from harness.simulated_hosts import BASE_ENV, TIMEOUT_SECONDS, SimulatedHostFactory
+from kvorum._cli.server import systemd_install
+from kvorum._common.private_files import read_text_or_empty, write_private_file
+from kvorum._hosting.provisioning import backup_setup
+from kvorum._hosting.provisioning.errors import SetupError
+from kvorum._hosting.provisioning.member_dir import MemberDir
 
 
 @pytest.fixture

@@ -9,18 +9,18 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from cryptography import x509
 
-from kvorum.common.private_files import read_text_or_empty, write_private_file
-from kvorum.provisioning.ca import (
+from harness.polling import wait_for
+from harness.simulated_hosts import SimulatedHostFactory
+from kvorum._common.private_files import read_text_or_empty, write_private_file
+from kvorum._hosting.provisioning.ca import (
     MEMBER_CERT_VALIDITY,
     CertificateAuthority,
     create_ca,
     get_renewal_time,
     issue_member_certificate,
 )
-from kvorum.provisioning.maintenance import run_maintenance
-from kvorum.provisioning.member_certificate import load_member_config
-from tests.harness.polling import wait_for
-from tests.harness.simulated_hosts import SimulatedHostFactory
+from kvorum._hosting.provisioning.maintenance import run_maintenance
+from kvorum._hosting.provisioning.member_certificate import load_member_config
 
 
 def test_renewal_is_due_long_before_expiry() -> None:
@@ -54,7 +54,9 @@ def test_start_with_config_file_renews_expired_certificate(
     first.up()
     first.stop()
     member_dir = first.member_dir
-    monkeypatch.setattr("kvorum.provisioning.ca.MEMBER_CERT_VALIDITY", timedelta(seconds=0))
+    monkeypatch.setattr(
+        "kvorum._hosting.provisioning.ca.MEMBER_CERT_VALIDITY", timedelta(seconds=0)
+    )
     ca = CertificateAuthority(
         read_text_or_empty(member_dir.ca_cert_file), read_text_or_empty(member_dir.ca_key_file)
     )

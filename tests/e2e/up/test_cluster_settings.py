@@ -14,14 +14,14 @@ from typing import Any
 
 import pytest
 
+from harness.forkserver import get_fork_server, run_cli_tool
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.random_seeds import get_session_seed
+from harness.simulated_hosts import BASE_ENV, SimulatedHostFactory
 from kvorum import AccessDenied, Client, InvalidRequest, embed
 from tests.e2e.up.bad_year import run_ctl, wait_for_advice
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
-from tests.harness.forkserver import get_fork_server, run_cli_tool
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.random_seeds import get_session_seed
-from tests.harness.simulated_hosts import BASE_ENV, SimulatedHostFactory
 
 QUOTA = "quota-backend-bytes"
 

@@ -15,20 +15,20 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.client import AccessDenied, Client, Unavailable
-from kvorum.common.exit_codes import EXIT_LOG_LOST
-from kvorum.common.private_files import read_text_or_empty
-from kvorum.provisioning.ca import create_ca, issue_member_certificate
-from kvorum.provisioning.join_token import generate_join_token, parse_join_token
-from tests.harness.forkserver import get_fork_server
-from tests.harness.member_process import KVORUM_BINARY
-from tests.harness.polling import wait_for
-from tests.harness.simulated_hosts import (
+from harness.forkserver import get_fork_server
+from harness.member_process import KVORUM_BINARY
+from harness.polling import wait_for
+from harness.simulated_hosts import (
     BASE_ENV,
     TIMEOUT_SECONDS,
     SimulatedHost,
     SimulatedHostFactory,
 )
+from kvorum._common.exit_codes import EXIT_LOG_LOST
+from kvorum._common.private_files import read_text_or_empty
+from kvorum._hosting.provisioning.ca import create_ca, issue_member_certificate
+from kvorum._hosting.provisioning.join_token import generate_join_token, parse_join_token
+from kvorum.client import AccessDenied, Client, Unavailable
 
 
 class ThreeMemberCluster:

@@ -15,16 +15,16 @@ from typing import Any
 
 import pytest
 
+from harness.forkserver import run_cli_tool
+from harness.free_ports import find_free_port_pair
+from harness.polling import wait_for
+from harness.simulated_hosts import BASE_ENV, SimulatedHost, SimulatedHostFactory
+from kvorum._common.private_files import read_text_or_empty, write_private_file
+from kvorum._hosting.provisioning import change_address, default_settings
+from kvorum._hosting.provisioning.member_dir import MemberDir
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client import Error
 from kvorum.client.rpc_methods import ALARM
-from kvorum.common.private_files import read_text_or_empty, write_private_file
-from kvorum.pb import etcdserverpb as pb
-from kvorum.provisioning import change_address, default_settings
-from kvorum.provisioning.member_dir import MemberDir
-from tests.harness.forkserver import run_cli_tool
-from tests.harness.free_ports import find_free_port_pair
-from tests.harness.polling import wait_for
-from tests.harness.simulated_hosts import BASE_ENV, SimulatedHost, SimulatedHostFactory
 
 ThreeMachines = tuple[SimulatedHost, SimulatedHost, SimulatedHost]
 
@@ -145,7 +145,7 @@ def test_member_follows_changed_default_route_address(
     If the member advertises an address that the machine never had, that address is assumed to
     belong to a NAT gateway and is kept.
     """
-    from kvorum.cli.up import flags, member_files
+    from kvorum._cli.up import flags, member_files
 
     member_dir, port = MemberDir(str(tmp_path)), find_free_port_pair()
     addresses = default_settings.choose_addresses(f"127.0.0.1:{port}", "192.0.2.7", "", tls=False)

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
+from harness.member_process import wait_for_exit_code
+from harness.polling import wait_for
+from harness.simulated_hosts import TIMEOUT_SECONDS, SimulatedHost, SimulatedHostFactory
+from kvorum._common.private_files import read_text_or_empty
+from kvorum._hosting.provisioning.member_dir import MemberDir
+from kvorum._member.ipc.exit_report import read_exit_report_file
 from kvorum.client.errors import Error
-from kvorum.common.private_files import read_text_or_empty
-from kvorum.member.ipc.exit_report import read_exit_report_file
-from kvorum.provisioning.member_dir import MemberDir
-from tests.harness.member_process import wait_for_exit_code
-from tests.harness.polling import wait_for
-from tests.harness.simulated_hosts import TIMEOUT_SECONDS, SimulatedHost, SimulatedHostFactory
 
 
 @pytest.fixture

@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 
-from kvorum.cli.up.bootstrap import discard_incomplete_bootstrap
-from kvorum.cli.up.flags import build_parser
-from kvorum.cli.up.member_files import prepare_member_dir
+from harness.simulated_hosts import BASE_ENV, SimulatedHostFactory
+from kvorum._cli.up.bootstrap import discard_incomplete_bootstrap
+from kvorum._cli.up.flags import build_parser
+from kvorum._cli.up.member_files import prepare_member_dir
+from kvorum._common.private_files import read_text_or_empty, write_private_file
+from kvorum._hosting.provisioning.admin_access import AdminConnectionSettings
+from kvorum._hosting.provisioning.join_approval import issue_join_token
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from kvorum.client.blocking.transport import Transport
-from kvorum.common.private_files import read_text_or_empty, write_private_file
-from kvorum.provisioning.admin_access import AdminConnectionSettings
-from kvorum.provisioning.join_approval import issue_join_token
-from kvorum.provisioning.member_dir import MemberDir
-from tests.harness.simulated_hosts import BASE_ENV, SimulatedHostFactory
 
 
 class SimulatedPowerLoss(BaseException):
@@ -96,8 +96,8 @@ def test_interrupted_bootstrap_can_be_rerun(machines: SimulatedHostFactory, step
     config_files = [first.member_dir.draft_config_file, first.member_dir.config_file]
     script = f"""
 import os, sys
-from kvorum.cli.server.main import main
-from kvorum.cli.up import bootstrap
+from kvorum._cli.server.main import main
+from kvorum._cli.up import bootstrap
 original = bootstrap.{step}
 def call_then_exit(*args, **kwargs):
     original(*args, **kwargs)

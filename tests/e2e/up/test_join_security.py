@@ -17,11 +17,13 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.client import AccessDenied, Client, Entry, Unavailable, WatchEvent
-from kvorum.common.private_files import write_private_file
-from kvorum.provisioning import join_approval
-from kvorum.provisioning.ca import CertificateAuthority, compute_ca_hash, create_ca
-from kvorum.provisioning.join_approval import (
+from harness.doc_sections import read_section
+from harness.polling import wait_for
+from harness.simulated_hosts import SimulatedHostFactory
+from kvorum._common.private_files import write_private_file
+from kvorum._hosting.provisioning import join_approval
+from kvorum._hosting.provisioning.ca import CertificateAuthority, compute_ca_hash, create_ca
+from kvorum._hosting.provisioning.join_approval import (
     JOIN_KEY_PREFIX,
     ClusterSecrets,
     handle_join_request,
@@ -30,23 +32,21 @@ from kvorum.provisioning.join_approval import (
     request_cluster_secrets,
     revoke_join_token,
 )
-from kvorum.provisioning.join_crypto import (
+from kvorum._hosting.provisioning.join_crypto import (
     decrypt_join_response,
     encrypt_join_response,
     generate_private_key,
     make_join_request,
 )
-from kvorum.provisioning.join_token import JoinToken, generate_join_token, parse_join_token
-from kvorum.provisioning.maintenance import watch_join_requests
-from kvorum.provisioning.member_dir import MemberDir
-from kvorum.provisioning.member_replacement import (
+from kvorum._hosting.provisioning.join_token import JoinToken, generate_join_token, parse_join_token
+from kvorum._hosting.provisioning.maintenance import watch_join_requests
+from kvorum._hosting.provisioning.member_dir import MemberDir
+from kvorum._hosting.provisioning.member_replacement import (
     finish_replacement,
     get_replacement_id,
     record_pending_replacement,
 )
-from tests.harness.doc_sections import read_section
-from tests.harness.polling import wait_for
-from tests.harness.simulated_hosts import SimulatedHostFactory
+from kvorum.client import AccessDenied, Client, Entry, Unavailable, WatchEvent
 
 pytestmark = pytest.mark.realtime
 

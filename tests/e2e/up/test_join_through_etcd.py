@@ -5,12 +5,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvorum.common.private_files import read_text_or_empty
-from kvorum.provisioning.ca import CertificateAuthority, issue_member_certificate
-from kvorum.provisioning.join_token import parse_join_token
-from kvorum.provisioning.member_replacement import promote_learner
-from tests.harness.member_process import MemberFactory
-from tests.harness.simulated_hosts import SimulatedHostFactory
+from harness.member_process import MemberFactory
+from harness.simulated_hosts import SimulatedHostFactory
+from kvorum._common.private_files import read_text_or_empty
+from kvorum._hosting.provisioning.ca import CertificateAuthority, issue_member_certificate
+from kvorum._hosting.provisioning.join_token import parse_join_token
+from kvorum._hosting.provisioning.member_replacement import promote_learner
 
 
 def test_machine_joins_through_etcd_member(

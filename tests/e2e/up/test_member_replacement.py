@@ -10,12 +10,12 @@ from typing import cast
 
 import pytest
 
-from kvorum.cli.ctl.member_token_replace import choose_replacement
-from kvorum.cli.framework.errors import CommandError
+from harness.member_process import MemberFactory
+from harness.simulated_hosts import BASE_ENV, SimulatedHost, SimulatedHostFactory
+from kvorum._cli.ctl.member_token_replace import choose_replacement
+from kvorum._cli.framework.errors import CommandError
+from kvorum._hosting.provisioning.member_replacement import record_pending_replacement
 from kvorum.client import Client, Member
-from kvorum.provisioning.member_replacement import record_pending_replacement
-from tests.harness.member_process import MemberFactory
-from tests.harness.simulated_hosts import BASE_ENV, SimulatedHost, SimulatedHostFactory
 
 MachinePair = tuple[SimulatedHost, SimulatedHost]
 

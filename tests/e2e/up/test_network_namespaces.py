@@ -12,16 +12,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.member_process import KVORUM_BINARY, wait_for_exit_code
-from tests.harness.network_namespaces import (
+from harness.member_process import KVORUM_BINARY, wait_for_exit_code
+from harness.network_namespaces import (
     NamespaceNetwork,
     get_netns_skip_reason,
     make_bidirectional_links,
     make_netns_command,
 )
-from tests.harness.polling import wait_for
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.simulated_hosts import BASE_ENV
+from harness.polling import wait_for
+from harness.prerequisites import require_prerequisite
+from harness.simulated_hosts import BASE_ENV
 
 
 class NamespacedHost:

@@ -15,13 +15,13 @@ import pytest
 import yaml
 
 import kvorum
-import kvorum.cli.up
-import kvorum.embed.app
-import kvorum.provisioning
+import kvorum._cli.up
+import kvorum._hosting.provisioning
+import kvorum.embed
+from harness.doc_sections import read_command_blocks, read_first_column
+from harness.member_process import KVORUM_BINARY
+from harness.simulated_hosts import SimulatedHostFactory
 from tests.e2e.up.bad_year import back_up_now
-from tests.harness.doc_sections import read_command_blocks, read_first_column
-from tests.harness.member_process import KVORUM_BINARY
-from tests.harness.simulated_hosts import SimulatedHostFactory
 
 TROUBLESHOOTING_PAGE: Final = "operations/troubleshooting.md"
 BACKUP_TIME_ACCURACY_SECONDS: Final = 2
@@ -37,7 +37,7 @@ def read_sources(directory: Path) -> str:
 
 
 def test_troubleshooting_messages_exist_in_source() -> None:
-    packages = kvorum.cli.up, kvorum.embed.app, kvorum.provisioning
+    packages = kvorum._cli.up, kvorum.embed, kvorum._hosting.provisioning
     sources = "".join(read_sources(Path(package.__path__[0])) for package in packages)
     documented = read_first_column(TROUBLESHOOTING_PAGE, "`kvorum up` fails")
     assert len(documented) > 10

@@ -8,10 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from harness.s3_server import ProxiedS3Bucket
+from harness.simulated_hosts import SimulatedHostFactory
 from kvorum import embed
-from kvorum.embed.app.ipc import HANDOVER_SECONDS, STOP_TIMEOUT_SECONDS
-from kvorum.embed.member import FINAL_BACKUP_SECONDS
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._hosting.assembly.member import FINAL_BACKUP_SECONDS
+from kvorum._hosting.attachment.ipc import HANDOVER_SECONDS, STOP_TIMEOUT_SECONDS
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.up.bad_year import back_up_now
 from tests.e2e.up.writer_processes import (
     CLUSTER_SECRET,
@@ -23,9 +25,7 @@ from tests.e2e.up.writer_processes import (
     send_signal,
     start_all,
 )
-from tests.harness.s3_server import ProxiedS3Bucket
-from tests.harness.simulated_hosts import SimulatedHostFactory
-from tests.integration.backup.archive_fixture import ArchiveFixture
+from tests.integration.operations.backup.archive_fixture import ArchiveFixture
 
 
 def test_longest_stop_fits_the_grace_period_of_kubernetes() -> None:

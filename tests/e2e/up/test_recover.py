@@ -12,8 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.provisioning.member_dir import MemberDir
-from kvorum.provisioning.recovery_files import RecoveryFiles
+from harness.forkserver import get_fork_server
+from harness.polling import wait_for
+from harness.random_seeds import get_session_seed
+from harness.simulated_hosts import BASE_ENV, SimulatedHostFactory
+from kvorum._hosting.provisioning.member_dir import MemberDir
+from kvorum._hosting.provisioning.recovery_files import RecoveryFiles
 from tests.e2e.up.bad_year import run_ctl, wait_for_advice
 from tests.e2e.up.writer_processes import (
     CLUSTER_SECRET,
@@ -24,10 +28,6 @@ from tests.e2e.up.writer_processes import (
     read_ack_times,
     start_all,
 )
-from tests.harness.forkserver import get_fork_server
-from tests.harness.polling import wait_for
-from tests.harness.random_seeds import get_session_seed
-from tests.harness.simulated_hosts import BASE_ENV, SimulatedHostFactory
 
 NEW_SECRET = "another-secret-just-as-guessable"
 

@@ -11,6 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import format_initial_cluster, start_cluster, start_members
+from harness.s3_server import ProxiedS3Bucket, get_s3_environment
+from harness.simulated_hosts import SimulatedHostFactory
 from kvorum import Client
 from tests.e2e.up.bad_year import back_up_now
 from tests.e2e.up.writer_processes import (
@@ -20,11 +25,6 @@ from tests.e2e.up.writer_processes import (
     kill_all,
     start_all,
 )
-from tests.harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import format_initial_cluster, start_cluster, start_members
-from tests.harness.s3_server import ProxiedS3Bucket, get_s3_environment
-from tests.harness.simulated_hosts import SimulatedHostFactory
 
 
 def run(*words: object) -> subprocess.CompletedProcess[str]:

@@ -12,8 +12,11 @@ from typing import Any
 
 import pytest
 
+from harness.polling import wait_for
+from harness.random_seeds import get_session_seed
+from harness.simulated_hosts import SimulatedHostFactory
 from kvorum import InvalidRequest, Unavailable, embed
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.up.bad_year import back_up_now, run_ctl
 from tests.e2e.up.writer_processes import (
     CLUSTER_SECRET,
@@ -24,9 +27,6 @@ from tests.e2e.up.writer_processes import (
     read_ack_times,
     start_all,
 )
-from tests.harness.polling import wait_for
-from tests.harness.random_seeds import get_session_seed
-from tests.harness.simulated_hosts import SimulatedHostFactory
 
 OTHER_SECRET = "another-secret-just-as-guessable"
 

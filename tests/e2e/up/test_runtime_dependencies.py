@@ -13,8 +13,8 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from harness.simulated_hosts import TIMEOUT_SECONDS, SimulatedHost, SimulatedHostFactory
 from tests.e2e.up.bad_year import back_up_now
-from tests.harness.simulated_hosts import TIMEOUT_SECONDS, SimulatedHost, SimulatedHostFactory
 
 
 def call_gateway(host: SimulatedHost, path: str, body: dict[str, str], **headers: str) -> Any:

@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
+from harness.polling import wait_for
+from harness.prerequisites import skip_unless
+from harness.user_project import ROOT
 from kvorum import embed
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.up.bad_year import back_up_now, run_ctl
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, TIMEOUT_SECONDS, allocate_addresses
-from tests.harness.polling import wait_for
-from tests.harness.prerequisites import skip_unless
-from tests.harness.user_project import ROOT
 
 KEYS, VALUE_BYTES = 60, 500_000
 DISK_BYTES = 240_000_000

@@ -5,15 +5,15 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
-from kvorum.common.private_files import read_text_or_empty
-from kvorum.net.tls.self_signed import (
-    ensure_self_signed_certificate,
-)
-from kvorum.provisioning.ca import (
+from harness.tls_handshake import do_tls_handshake
+from kvorum._common.private_files import read_text_or_empty
+from kvorum._hosting.provisioning.ca import (
     create_ca,
     issue_member_certificate,
 )
-from tests.harness.tls_handshake import do_tls_handshake
+from kvorum._wire.net.tls.self_signed import (
+    ensure_self_signed_certificate,
+)
 
 
 def strict_client_context(ca_pem: str) -> ssl.SSLContext:

@@ -18,6 +18,10 @@ from pathlib import Path
 
 import pytest
 
+from harness.named_machines import Lan
+from harness.prerequisites import skip_unless
+from harness.s3_server import get_s3_environment
+from harness.simulated_hosts import SimulatedHost
 from kvorum import Error
 from tests.e2e.up.bad_year import (
     Traffic,
@@ -26,10 +30,6 @@ from tests.e2e.up.bad_year import (
     recover_as_advised,
     wait_until_backed_up,
 )
-from tests.harness.named_machines import Lan
-from tests.harness.prerequisites import skip_unless
-from tests.harness.s3_server import get_s3_environment
-from tests.harness.simulated_hosts import SimulatedHost
 
 
 class MovingHost(SimulatedHost):

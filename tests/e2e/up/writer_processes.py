@@ -17,13 +17,13 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, TypeVar
 
-from kvorum.common.current_process import read_proc_stat
-from kvorum.provisioning.member_dir import MemberDir
-from tests.harness.free_ports import find_free_port_range
-from tests.harness.named_machines import NamedMachine
-from tests.harness.network_namespaces import make_netns_command
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.simulated_hosts import BASE_ENV
+from harness.free_ports import find_free_port_range
+from harness.named_machines import NamedMachine
+from harness.network_namespaces import make_netns_command
+from harness.polling import HANG_SECONDS, wait_for
+from harness.simulated_hosts import BASE_ENV
+from kvorum._common.current_process import read_proc_stat
+from kvorum._hosting.provisioning.member_dir import MemberDir
 
 T = TypeVar("T")
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from harness.prerequisites import skip_unless
+from harness.simulated_hosts import BASE_ENV
 from tests.e2e.upgrade.releases import InstalledRelease, install_release
-from tests.harness.prerequisites import skip_unless
-from tests.harness.simulated_hosts import BASE_ENV
 
 
 @pytest.fixture(scope="session")

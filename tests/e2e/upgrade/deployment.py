@@ -13,10 +13,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from harness.polling import HANG_SECONDS, wait_for
 from tests.e2e.local.stores import Machine
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
 from tests.e2e.upgrade.releases import InstalledRelease
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 HOSTS: Final = range(3)
 _WORKER: Final = "-m celery -A shop worker --beat --concurrency 1 --without-mingle --loglevel INFO"
@@ -101,8 +101,8 @@ class Deployment:
         return json.loads(reader.communicate(json.dumps(ids), 2 * HANG_SECONDS)[0])
 
     def count_members(self, release: InstalledRelease) -> int:
-        module = "kvorum.autocluster" if self._addresses else "kvorum.local_store"
-        return len({*self.machine.find_members(module)} & {*self._find_processes(release)})
+        package = "autocluster" if self._addresses else "local_store"
+        return len({*self.machine.find_members(package)} & {*self._find_processes(release)})
 
     @contextmanager
     def uninstalled(self, release: InstalledRelease) -> Iterator[None]:

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.harness.member_process import MemberProcess
+from harness.member_process import MemberProcess
 
 PASSWORD: Final = "secret"
 _EXTRAS: Final = "server,backup,celery"

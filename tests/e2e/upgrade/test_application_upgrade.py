@@ -15,10 +15,10 @@ from typing import Final
 
 import pytest
 
+from harness.polling import HANG_SECONDS, wait_for
 from tests.e2e.local.stores import Machine
 from tests.e2e.upgrade.deployment import HOSTS, Deployment, Record
 from tests.e2e.upgrade.releases import InstalledRelease
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 MAX_UNACKNOWLEDGED: Final = 4
 """How many of a killed process's last runs may be repeated. A worker prefetches four tasks."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 
+from harness.simulated_hosts import BASE_ENV
 from tests.e2e.join.moves import assign_addresses, create_on_loopback, wait_for_members
 from tests.e2e.up import conftest as up_fixtures
 from tests.e2e.up.bad_year import back_up_now
@@ -20,7 +21,6 @@ from tests.e2e.up.writer_processes import (
     longest_write_gap,
     start_all,
 )
-from tests.harness.simulated_hosts import BASE_ENV
 
 archive_settings = up_fixtures.archive_settings
 writer_factory = up_fixtures.writer_factory

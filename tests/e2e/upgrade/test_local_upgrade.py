@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from harness.polling import HANG_SECONDS
 from kvorum import Client
 from tests.e2e.local import conftest as local_fixtures
 from tests.e2e.local.memory.probes import from_memory, record_requests
 from tests.e2e.local.stores import OPEN, Machine, kill
-from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux shares the memory")
 
@@ -23,7 +23,7 @@ machine = local_fixtures.machine
 
 
 def test_memory_of_an_ended_member_is_not_read(machine: Machine, old_env: dict[str, str]) -> None:
-    if Path(old_env["PYTHONPATH"], "kvorum/common/record_memory.py").exists():
+    if any(Path(old_env["PYTHONPATH"]).rglob("record_memory.py")):
         pytest.skip("the earlier release shares memory too")
 
     def replace_member(value: str, env: dict[str, str]) -> None:

@@ -20,11 +20,11 @@ from typing import Final
 
 import pytest
 
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import start_cluster
 from kvorum import AccessDenied, Client, Compacted, Error
 from tests.e2e.upgrade.releases import PASSWORD, InstalledRelease, run_command
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import start_cluster
 
 WRITER_THREADS: Final = 4
 CATCH_UP_ENTRIES: Final = 2000

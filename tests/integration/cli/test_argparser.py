@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.cli.framework.argparser import (
+from kvorum._cli.framework.argparser import (
     BOOL,
     DURATION,
     INT,
@@ -15,8 +15,8 @@ from kvorum.cli.framework.argparser import (
     Invocation,
     parse_command_line,
 )
-from kvorum.cli.framework.env_flags import apply_env_flags
-from kvorum.cli.framework.errors import CommandError, UsageError
+from kvorum._cli.framework.env_flags import apply_env_flags
+from kvorum._cli.framework.errors import CommandError, UsageError
 
 GET_COMMAND = Command(
     "get",

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.cli.framework.go_format import decode_lossless
-from kvorum.common.gocompat.text_format import format_byte_size, quote
+from kvorum._cli.framework.go_format import decode_lossless
+from kvorum._common.gocompat.text_format import format_byte_size, quote
 
 
 @pytest.mark.parametrize(

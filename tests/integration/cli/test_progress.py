@@ -14,29 +14,29 @@ from pathlib import Path
 
 import pytest
 
+from harness.async_runner import poll_until
+from harness.embedded_member import async_test, make_member_config
+from harness.polling import wait_for
 from kvorum import Client
-from kvorum.common.progress import PHASE_LISTENER, Measure
+from kvorum._common.progress import PHASE_LISTENER, Measure
+from kvorum._hosting.provisioning.database_io import copy_database
+from kvorum._hosting.provisioning.source_database import open_database_readonly
+from kvorum._member.backend import Backend, Bucket
+from kvorum._member.backend.bulk_load import write_database
+from kvorum._member.backend.defrag import DefragJob
+from kvorum._member.mvcc.revision import encode_rev_key
+from kvorum._member.server.snapshots import db_stream
+from kvorum._member.server.snapshots.db_chunk_sources import DatabaseChunkSource, open_bolt_source
 from kvorum.embed import Member
-from kvorum.member.backend import Backend, Bucket
-from kvorum.member.backend.bulk_load import write_database
-from kvorum.member.backend.defrag import DefragJob
-from kvorum.member.mvcc.revision import encode_rev_key
-from kvorum.member.server.snapshots import db_stream
-from kvorum.member.server.snapshots.db_chunk_sources import DatabaseChunkSource, open_bolt_source
-from kvorum.provisioning.database_io import copy_database
-from kvorum.provisioning.source_database import open_database_readonly
 from kvorum.testing.members import Factory
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import async_test, make_member_config
-from tests.harness.polling import wait_for
 from tests.integration.cli.ctl.etcdctl_comparison import KVORUMCTL_COMMAND
 
 ERASE = "\r\x1b[K"
 SCRIPT = """
 import time
-from kvorum.cli.framework.progress_bar import _running_bars, show_progress
-from kvorum.common import log
-from kvorum.common.progress import report_phase
+from kvorum._cli.framework.progress_bar import _running_bars, show_progress
+from kvorum._common import log
+from kvorum._common.progress import report_phase
 
 def wait_for_line():
     while not _running_bars[0]._is_drawn:

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.framework import shell_completion
-from kvorum.cli.framework.argparser import BOOL, STRING, Command, Flag, Invocation
-from kvorum.cli.framework.runner import COMPLETION_COMMAND, main
-from tests.harness.polling import HANG_SECONDS
+from harness.polling import HANG_SECONDS
+from kvorum._cli.framework import shell_completion
+from kvorum._cli.framework.argparser import BOOL, STRING, Command, Flag, Invocation
+from kvorum._cli.framework.runner import COMPLETION_COMMAND, main
 
 
 def complete_keys(invocation: Invocation) -> list[str]:
@@ -62,7 +62,9 @@ def test_completion_lists_commands_flags_and_choices(
 def test_command_completes_its_own_arguments(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvorum.cli.framework.runner.import_function", lambda target: complete_keys)
+    monkeypatch.setattr(
+        "kvorum._cli.framework.runner.import_function", lambda target: complete_keys
+    )
     main(ROOT_COMMAND, ["__complete", "get", "--limit", "3", "--prefix", "/a"])
     assert capsys.readouterr().out.splitlines() == ["/a/b\t", "/a/c:d\t"]
 

@@ -13,9 +13,9 @@ pytestmark = pytest.mark.realtime
 
 TOOL_SCRIPT = """
 import sys
-from kvorum.cli.framework.errors import CommandError
-from kvorum.cli.framework.argparser import Command
-from kvorum.cli.framework.runner import main
+from kvorum._cli.framework.errors import CommandError
+from kvorum._cli.framework.argparser import Command
+from kvorum._cli.framework.runner import main
 
 def work(call):
     print("a part of it")

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.cli.ctl import backup_commands, history, key_tree, top, undo
-from kvorum.cli.ctl.doctor import command
-from kvorum.common.stdio import escape_for_terminal, escape_lines_for_terminal
-from kvorum.pb import insightpb, mvccpb
+from kvorum._cli.ctl import backup_commands, history, key_tree, top, undo
+from kvorum._cli.ctl.doctor import command
+from kvorum._common.stdio import escape_for_terminal, escape_lines_for_terminal
+from kvorum._wire.pb import insightpb, mvccpb
 
 MALICIOUS_TEXT = "a\r\x1b[2K\x9b1A\u202eb\u2066\nfake line\x07\x7f"
 

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.backend import Bucket
-from kvorum.member.backend.bulk_load import write_database
-from kvorum.member.mvcc.kv_codec import encode_key_value, encode_tombstone
-from kvorum.member.mvcc.revision import encode_rev_key, encode_tombstone_key
-from kvorum.member.snap.bolt_writer import write_bolt_file
+from kvorum._member.backend import Bucket
+from kvorum._member.backend.bulk_load import write_database
+from kvorum._member.mvcc.kv_codec import encode_key_value, encode_tombstone
+from kvorum._member.mvcc.revision import encode_rev_key, encode_tombstone_key
+from kvorum._member.snap.bolt_writer import write_bolt_file
 from tests.integration.cli.utl_runners import CommandResult, KvorumutlRunner
 
 KEY_COUNT = 5000
@@ -129,8 +129,8 @@ def test_failed_restore_leaves_no_files(kvorumutl: KvorumutlRunner) -> None:
 def test_killed_restore_can_be_retried(kvorumutl: KvorumutlRunner) -> None:
     script = (
         "import os, signal\n"
-        "from kvorum.cli.utl import main\n"
-        "from kvorum.provisioning import restore\n"
+        "from kvorum._cli.utl import main\n"
+        "from kvorum._hosting.provisioning import restore\n"
         "restore.write_initial_wal = lambda *_, **__: os.kill(os.getpid(), signal.SIGKILL)\n"
         "main.runner.main(main.ROOT_COMMAND)\n"
     )
@@ -178,7 +178,7 @@ def test_verify_reports_writes_lost_with_unreadable_wal(
 
 
 def test_defrag_shrinks_database_file(kvorumutl: KvorumutlRunner, member_dir: Path) -> None:
-    from kvorum.member.backend.database import Database
+    from kvorum._member.backend.database import Database
 
     path = member_dir / "snap" / "kvorum.mdb"
     before: CommandResult = kvorumutl("hashkv", "new")

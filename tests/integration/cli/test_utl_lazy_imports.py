@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.snap.bolt_writer import write_bolt_file
+from kvorum._member.snap.bolt_writer import write_bolt_file
 
 SCRIPT = """
 import sys, types
@@ -32,12 +32,16 @@ def test_snapshot_status_imports_only_required_modules(backup: Path) -> None:
     command = [sys.executable, "-c", SCRIPT, "snapshot", "status", str(backup)]
     status, modules = subprocess.check_output(command, text=True).splitlines()
     assert status.split(", ")[1:3] == ["0", "0"]
-    assert not {"asyncio", "lmdb", "logging", "kvorum.member.server"} & set(modules.split())
+    assert not {"asyncio", "lmdb", "logging", "kvorum._member.server"} & set(modules.split())
 
 
 def test_snapshot_restore_imports_only_required_modules(backup: Path) -> None:
     command = [sys.executable, "-c", SCRIPT, "snapshot", "restore", "db", "--skip-hash-check"]
     modules = subprocess.check_output(command, text=True, cwd=backup.parent).split()
     assert (backup.parent / "default.etcd" / "member").exists()
-    server = {"kvorum.config", "kvorum.member.backend.backend", "kvorum.member.mvcc.store"}
-    assert not {"asyncio", "kvorum.backup", *server} & set(modules)
+    server = {
+        "kvorum._member.config",
+        "kvorum._member.backend.backend",
+        "kvorum._member.mvcc.store",
+    }
+    assert not {"asyncio", "kvorum._operations.backup", *server} & set(modules)

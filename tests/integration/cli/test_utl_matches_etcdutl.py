@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.raft.codec import decode_conf_change
-from kvorum.member.wal.reader import find_latest_snapshot, read_log
-from tests.harness.member_process import MemberFactory
-from tests.harness.process_cluster import wait_for_storage_version
-from tests.harness.server_binaries import EtcdBinaries
+from harness.member_process import MemberFactory
+from harness.process_cluster import wait_for_storage_version
+from harness.server_binaries import EtcdBinaries
+from kvorum._member.raft.codec import decode_conf_change
+from kvorum._member.wal.reader import find_latest_snapshot, read_log
 from tests.integration.cli.utl_runners import (
     EtcdutlRunner,
     KvorumutlRunner,

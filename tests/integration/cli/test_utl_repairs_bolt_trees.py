@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.bolt.layout import BUCKET_HEADER
-from kvorum.member.snap.bolt_tree_builder import (
+from kvorum._member.snap.bolt_tree_builder import (
     BoltTreeBuilder,
     BranchPageBuilder,
     PageEncoder,
     add_root_bucket,
     encode_meta_pages,
 )
-from kvorum.member.snap.bolt_writer import PAGE_SIZE
-from kvorum.pb import mvccpb
+from kvorum._member.snap.bolt_writer import PAGE_SIZE
+from kvorum._wire.bolt.layout import BUCKET_HEADER
+from kvorum._wire.pb import mvccpb
 from tests.integration.cli.utl_runners import KvorumutlRunner
 from tests.unit.member.snap.reference_bolt_parser import parse_bolt_file
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.harness.embedded_member import txn_op
-from tests.harness.grpc_client import (
+from harness.embedded_member import txn_op
+from harness.grpc_client import (
     COMPACT,
     DELETE_RANGE,
     HASH_KV,
@@ -18,9 +18,9 @@ from tests.harness.grpc_client import (
     TXN,
     GrpcClient,
 )
-from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.server_binaries import EtcdBinaries
+from harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.server_binaries import EtcdBinaries
 from tests.integration.cli.utl_runners import KvorumutlRunner
 
 pytestmark = pytest.mark.realtime

@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 import pytest
 
-from kvorum.cli.framework import runner
-from kvorum.cli.utl.main import ROOT_COMMAND
-from kvorum.common import log
+from kvorum._cli.framework import runner
+from kvorum._cli.utl.main import ROOT_COMMAND
+from kvorum._common import log
 
 COMMAND_TIMEOUT_SECONDS = 60.0
 

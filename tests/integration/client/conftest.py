@@ -8,19 +8,19 @@ from uuid import uuid4
 
 import pytest
 
-from kvorum import Client
-from kvorum.client.rpc_methods import LEASE_REVOKE
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.server_fixtures import (  # noqa: F401 - fixtures
+from harness.certificates import CertificateAuthority
+from harness.free_ports import free_port
+from harness.member_process import MemberFactory, MemberProcess
+from harness.server_fixtures import (  # noqa: F401 - fixtures
     shared_server_etcd35,
     shared_server_etcd37,
     shared_server_factory,
     shared_server_kvorum,
     store,
 )
+from kvorum import Client
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum.client.rpc_methods import LEASE_REVOKE
 
 
 @pytest.fixture

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from harness.async_runner import async_test
 from kvorum import AccessDenied, AsyncClient, Compacted, Error
 from kvorum.testing import Factory, Member
-from tests.harness.async_runner import async_test
 
 pytestmark = pytest.mark.realtime
 

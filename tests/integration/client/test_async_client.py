@@ -11,11 +11,11 @@ from uuid import uuid4
 import pytest
 import uvloop
 
+from harness.async_runner import poll_until
+from harness.hide_nonportable_apis import PORTABLE_MODE
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS, LONG_TTL
 from kvorum import AsyncClient, AsyncTransaction, Get, LeaseLost, Put, WaitTimeout
-from tests.harness.async_runner import poll_until
-from tests.harness.hide_nonportable_apis import PORTABLE_MODE
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS, LONG_TTL
 
 pytestmark = pytest.mark.realtime
 

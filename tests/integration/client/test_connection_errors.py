@@ -20,15 +20,15 @@ from unittest.mock import patch
 
 import pytest
 
+from harness.gevent_support import GEVENT_ACTIVE
+from harness.hide_nonportable_apis import PORTABLE_MODE
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS
 from kvorum import AsyncClient, Client, LeaseLost, Unavailable
 from kvorum.client.aio.lease_resource import LeaseBackedResource
 from kvorum.client.aio.transport import Transport
 from kvorum.client.lease import Lease
 from kvorum.testing import Factory
-from tests.harness.gevent_support import GEVENT_ACTIVE
-from tests.harness.hide_nonportable_apis import PORTABLE_MODE
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.realtime
 

@@ -6,7 +6,7 @@ import runpy
 
 import pytest
 
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
 
 GENERATOR_PATH = ROOT / "scripts/gen_blocking_client.py"
 

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.harness.gevent_support import GEVENT_PATCH_LINE
+from harness.gevent_support import GEVENT_PATCH_LINE
 
 pytestmark = pytest.mark.realtime
 

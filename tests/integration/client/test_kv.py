@@ -9,13 +9,13 @@ from collections.abc import Callable
 
 import pytest
 
+from harness.hide_nonportable_apis import posix_only
+from harness.member_process import MemberProcess
 from kvorum import Client, Compacted, Entry, InvalidRequest, LeaseLost, OutcomeUnknown, Put
+from kvorum._common.errors import Code
+from kvorum._wire.http2.core.grpc_headers import RpcError
 from kvorum.client.blocking.connection import Connection
 from kvorum.client.plan import RpcAttemptStep
-from kvorum.common.errors import Code
-from kvorum.http2.core.grpc_headers import RpcError
-from tests.harness.hide_nonportable_apis import posix_only
-from tests.harness.member_process import MemberProcess
 
 pytestmark = pytest.mark.realtime
 

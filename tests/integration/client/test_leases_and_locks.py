@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from harness.hide_nonportable_apis import CLOCK_TOLERANCE_SECONDS
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS, LONG_TTL, wait_for
+from harness.server_binaries import EtcdBinaries
 from kvorum import Client, InvalidRequest, Key, LeaseLost, Put, WaitTimeout
-from tests.harness.hide_nonportable_apis import CLOCK_TOLERANCE_SECONDS
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS, LONG_TTL, wait_for
-from tests.harness.server_binaries import EtcdBinaries
 
 pytestmark = pytest.mark.realtime
 

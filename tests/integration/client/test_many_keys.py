@@ -7,13 +7,13 @@ from itertools import count
 
 import pytest
 
+from harness.client_forms import ClientRunner
+from harness.polling import HANG_SECONDS
 from kvorum import AccessDenied, Client, OutcomeUnknown
+from kvorum._common.errors import Code
+from kvorum._wire.http2.core.grpc_headers import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.rpc_methods import STATUS, TXN
-from kvorum.common.errors import Code
-from kvorum.http2.core.grpc_headers import RpcError
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.client_forms import ClientRunner
-from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.realtime
 

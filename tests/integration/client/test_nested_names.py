@@ -7,10 +7,10 @@ from unittest.mock import patch
 
 import pytest
 
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import Client, Put
 from kvorum._toolkit.descriptions import Kind, describe_process
 from kvorum.client.rpc_methods import RANGE
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.realtime
 

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberFactory
+from harness.certificates import CertificateAuthority
+from harness.free_ports import free_port
+from harness.member_process import MemberFactory
 
 pytestmark = pytest.mark.realtime
 
 TRUSTSTORE = "import truststore; truststore.inject_into_ssl()\n"
 GEVENT = "import gevent.monkey; gevent.monkey.patch_all()\n"
-IMPORT = "import kvorum.net.tls_credentials\n"
+IMPORT = "import kvorum._wire.net.tls_credentials\n"
 SCRIPT = """
 import ssl, sys
 from kvorum import Client, Error

@@ -1,7 +1,7 @@
 """Tests that the client works without Linux-specific features.
 
 They run the portable suite, which is used to check releases on other operating systems. They also
-check that `tests.harness.hide_nonportable_apis` really hides those features from the client.
+check that `harness.hide_nonportable_apis` really hides those features from the client.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.free_ports import free_port
-from tests.harness.hide_nonportable_apis import make_python_command
-from tests.harness.member_process import MemberFactory
-from tests.harness.user_project import ROOT
+from harness.certificates import CertificateAuthority
+from harness.free_ports import free_port
+from harness.hide_nonportable_apis import make_python_command
+from harness.member_process import MemberFactory
+from harness.user_project import ROOT
 
 pytestmark = pytest.mark.realtime
 
@@ -51,11 +51,11 @@ def test_portable_suite_passes_over_tls(
 LINUX_FEATURES_SCRIPT = """
 import asyncio
 from kvorum import Client, Unavailable
-from kvorum.net import keepalive
+from kvorum._wire.net import keepalive
 
 loop = asyncio.new_event_loop()
 for line in [
-    "import fcntl", "import uvloop", "import kvorum.member", "from os import fork",
+    "import fcntl", "import uvloop", "import kvorum._member", "from os import fork",
     "socket.MSG_DONTWAIT", "import select; select.poll", "loop.add_reader(0, print)",
 ]:
     try:

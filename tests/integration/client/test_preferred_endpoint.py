@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from kvorum._common.errors import Code
+from kvorum._wire.http2.core.grpc_headers import RpcError
 from kvorum.client import Client, Error
 from kvorum.client.retries import RetryState
 from kvorum.client.rpc_methods import PUT
-from kvorum.common.errors import Code
-from kvorum.http2.core.grpc_headers import RpcError
 
 
 def test_preferred_endpoint_is_retried_between_failovers() -> None:

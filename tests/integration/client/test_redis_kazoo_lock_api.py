@@ -10,8 +10,8 @@ from time import monotonic
 
 import pytest
 
+from harness.member_process import MemberProcess
 from kvorum import AsyncClient, Client, Lock, Unavailable, WaitTimeout
-from tests.harness.member_process import MemberProcess
 
 pytestmark = pytest.mark.realtime
 

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
+from kvorum._common import errors
+from kvorum._common.errors import Code
+from kvorum._wire.http2.core.grpc_headers import RpcError
 from kvorum.client import Client, InvalidRequest, OutcomeUnknown, Unavailable
 from kvorum.client.plan import Endpoint
 from kvorum.client.retries import RetryState
 from kvorum.client.rpc_methods import RANGE, RETRYABLE_PUT, TXN, RpcMethod
-from kvorum.common import errors
-from kvorum.common.errors import Code
-from kvorum.http2.core.grpc_headers import RpcError
 
 
 @pytest.mark.parametrize(

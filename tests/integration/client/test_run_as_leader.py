@@ -16,16 +16,16 @@ from uuid import uuid4
 
 import pytest
 
+from harness.free_ports import free_port
+from harness.gevent_support import GEVENT_PATCH_LINE
+from harness.hide_nonportable_apis import posix_only
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
 from kvorum import AsyncClient, AsyncLeadership, Client, Leadership, Put
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.aio import campaign
 from kvorum.client.rpc_methods import ALARM
 from kvorum.client.schedule import Schedule
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.free_ports import free_port
-from tests.harness.gevent_support import GEVENT_PATCH_LINE
-from tests.harness.hide_nonportable_apis import posix_only
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
 
 pytestmark = pytest.mark.realtime
 

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
+from harness.certificates import CertificateAuthority, replace_cert_files, write_atomically
+from harness.free_ports import free_port
+from harness.member_process import MemberFactory
 from kvorum import AsyncClient, Client, InvalidRequest, Key, Put, Unavailable
 from kvorum.client.blocking.managed_resource import ManagedResource
 from kvorum.recipes import Barrier, Queue, ReadWriteLock, Semaphore
-from tests.harness.certificates import CertificateAuthority, replace_cert_files, write_atomically
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberFactory
 
 FULL_URL = "etcd://ada:se%2Fcret@a:1,b/config/%C3%BC/?timeout=2"
 

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS
 from kvorum import AccessDenied, Client
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.internal import send
 from kvorum.client.operations import shared_leases
 from kvorum.client.rpc_methods import LEASE_GRANT, LEASES, TIME_TO_LIVE
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.realtime
 

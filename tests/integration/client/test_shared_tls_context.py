@@ -12,13 +12,13 @@ from unittest.mock import patch
 
 import pytest
 
+from harness.certificates import CertificateAuthority
+from harness.free_ports import free_port
+from harness.hide_nonportable_apis import posix_only
+from harness.member_process import MemberFactory
 from kvorum import AsyncClient, Client
-from kvorum.net.tls.config import TlsConfig
-from kvorum.net.tls_credentials import TlsCredentials
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.free_ports import free_port
-from tests.harness.hide_nonportable_apis import posix_only
-from tests.harness.member_process import MemberFactory
+from kvorum._wire.net.tls.config import TlsConfig
+from kvorum._wire.net.tls_credentials import TlsCredentials
 
 pytestmark = pytest.mark.realtime
 

@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from kvorum import AsyncClient, Get
-from kvorum.http2.server import GrpcMethod, GrpcServer, ServerCall
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.http2.server import GrpcMethod, GrpcServer, ServerCall
+from kvorum._wire.pb import etcdserverpb as pb
 
 
 @asynccontextmanager

@@ -9,10 +9,10 @@ import msgspec
 import pydantic
 import pytest
 
+from harness.async_runner import async_test
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS
 from kvorum import AsyncClient, Client, InvalidValue, Key, Put, Transaction
-from tests.harness.async_runner import async_test
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.realtime
 

@@ -8,9 +8,9 @@ import time
 
 import pytest
 
+from harness.hide_nonportable_apis import posix_only
+from harness.polling import HANG_SECONDS, LONG_TTL
 from kvorum import Client, Compacted, StaleMirror, WatchEvent
-from tests.harness.hide_nonportable_apis import posix_only
-from tests.harness.polling import HANG_SECONDS, LONG_TTL
 
 pytestmark = pytest.mark.realtime
 

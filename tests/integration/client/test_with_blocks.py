@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS
 from kvorum import AsyncClient, AsyncLeadership, Client
 from kvorum.client.blocking.forms import contextmanager
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.realtime
 

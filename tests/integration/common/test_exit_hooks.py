@@ -8,13 +8,13 @@ from typing import Final
 
 import pytest
 
-from tests.harness.polling import HANG_SECONDS
+from harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.realtime
 
 PREAMBLE: Final = """
 import atexit
-from kvorum.common import exit_hooks
+from kvorum._common import exit_hooks
 
 def open_store():
     exit_hooks.register(stop_member, exit_hooks.Stage.MEMBERS)

@@ -15,13 +15,13 @@ from typing import Any, Final
 
 import pytest
 
+from harness.async_runner import async_test, poll_until
+from harness.user_project import ROOT
 from kvorum import AsyncClient, Client, Error, InvalidRequest, embed
-from kvorum.config import ConfigError
-from kvorum.member.backend.errors import DatabaseLockedError
-from kvorum.member.server.errors import BadDataDirectoryError
-from kvorum.member.wal.errors import WALWriteError
-from tests.harness.async_runner import async_test, poll_until
-from tests.harness.user_project import ROOT
+from kvorum._member.backend.errors import DatabaseLockedError
+from kvorum._member.config import ConfigError
+from kvorum._member.server.errors import BadDataDirectoryError
+from kvorum._member.wal.errors import WALWriteError
 
 pytestmark = pytest.mark.slow  # most tests start an interpreter
 
@@ -159,8 +159,8 @@ def test_forked_child_inherits_no_files_and_does_not_stop_members(tmp_path: Path
     """Fork a process that has three connected members, a client connection and a sidecar."""
     script = """
 from kvorum import AsyncClient
-from kvorum.common.worker_processes import Worker
-from tests.harness.embedded_cluster import Cluster
+from kvorum._common.worker_processes import Worker
+from harness.embedded_cluster import Cluster
 
 def open_fds():
     links = (f"/proc/self/fd/{number}" for number in os.listdir("/proc/self/fd"))

@@ -25,10 +25,10 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import pytest
 
+from harness.free_ports import free_port
+from harness.pytest_plugin import reset_gc_freeze
 from kvorum import Client, embed
-from kvorum.embed import background_member, fork_safety, member
-from tests.harness.free_ports import free_port
-from tests.harness.pytest_plugin import reset_gc_freeze
+from kvorum._hosting.assembly import background_member, fork_safety, member
 
 pytestmark = [
     pytest.mark.slow,  # each test starts a member many times

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.embed.app import reports
-from kvorum.embed.app.ipc import LocalOptions, get_pid_namespace
-from kvorum.embed.app.supervisor import MemberSupervisor
+from kvorum._hosting.attachment import reports
+from kvorum._hosting.attachment.ipc import LocalOptions, get_pid_namespace
+from kvorum.embed.supervisor import MemberSupervisor
 
 
 @pytest.mark.parametrize("is_visible", [True, False])
@@ -21,7 +21,7 @@ def test_process_is_killed_only_in_same_pid_namespace(
     reports. In this container, that PID could belong to an unrelated process."""
     signals: list[tuple[int, int]] = []
     monkeypatch.setattr(os, "kill", lambda pid, number: signals.append((pid, number)))
-    monkeypatch.setattr("kvorum.embed.app.supervisor.STOP_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr("kvorum.embed.supervisor.STOP_TIMEOUT_SECONDS", 0)
     supervisor = MemberSupervisor(LocalOptions(data_dir=""), Mock(), waits=True)
     supervisor._handle_report(reports.Process(7, get_pid_namespace() if is_visible else "pid:[1]"))
     supervisor._handle_report(reports.Stopping())

@@ -11,25 +11,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from kvorum.common import errors, failpoint
-from kvorum.common.errors import Code
-from kvorum.common.types import Index
-from kvorum.config import ServerConfig, parse_urls
-from kvorum.embed import Member
-from kvorum.http2.core import RpcError
-from kvorum.http2.server import HttpResponse
-from kvorum.member.api import listeners
-from kvorum.member.backend import CommitError, CorruptIndexFileError, DatabaseLockedError
-from kvorum.member.bootstrap.startup import BootState, bootstrap
-from kvorum.member.server.disk.aio_fsync import AioFileSyncer
-from kvorum.member.server.errors import BadDataDirectoryError, StartError, UnusableDatabaseError
-from kvorum.member.server.maintenance.attribute_publisher import AttributePublisher
-from kvorum.member.server.server import Server
-from kvorum.member.wal.errors import WALWriteError
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.async_grpc_client import GrpcChannel
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import (
+from harness.async_grpc_client import GrpcChannel
+from harness.async_runner import poll_until
+from harness.embedded_member import (
     MemberClient,
     async_test,
     make_member_config,
@@ -41,7 +25,7 @@ from tests.harness.embedded_member import (
     txn_op,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     ALARM,
     COMPACT,
     DELETE_RANGE,
@@ -57,8 +41,24 @@ from tests.harness.grpc_client import (
     TXN,
     WATCH_PATH,
 )
-from tests.harness.held_failpoint import hold_at_failpoint
-from tests.harness.polling import HANG_SECONDS
+from harness.held_failpoint import hold_at_failpoint
+from harness.polling import HANG_SECONDS
+from kvorum._common import errors, failpoint
+from kvorum._common.errors import Code
+from kvorum._common.types import Index
+from kvorum._member.api import listeners
+from kvorum._member.backend import CommitError, CorruptIndexFileError, DatabaseLockedError
+from kvorum._member.bootstrap.startup import BootState, bootstrap
+from kvorum._member.config import ServerConfig, parse_urls
+from kvorum._member.server.disk.aio_fsync import AioFileSyncer
+from kvorum._member.server.errors import BadDataDirectoryError, StartError, UnusableDatabaseError
+from kvorum._member.server.maintenance.attribute_publisher import AttributePublisher
+from kvorum._member.server.server import Server
+from kvorum._member.wal.errors import WALWriteError
+from kvorum._wire.http2.core import RpcError
+from kvorum._wire.http2.server import HttpResponse
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum.embed import Member
 
 pytestmark = pytest.mark.realtime
 
@@ -364,7 +364,7 @@ async def test_start_fails_if_entry_cannot_be_replayed(
         raise RuntimeError("cannot be applied")
 
     with monkeypatch.context() as patch:
-        patch.setattr("kvorum.member.mvcc.store.Store.put", failing_put)
+        patch.setattr("kvorum._member.mvcc.store.Store.put", failing_put)
         assert await assert_start_fails(config, RuntimeError) == "cannot be applied"
     async with run_member_with_config(config) as (_, client):
         assert await client.put(b"k") == 4
@@ -407,7 +407,7 @@ async def test_wal_sync_failure_stops_member(
         raise OSError(5, "Input/output error")
 
     with monkeypatch.context() as patch:
-        patch.setattr("kvorum.member.wal.log.sync_data", failing_sync)
+        patch.setattr("kvorum._member.wal.log.sync_data", failing_sync)
         pending = [
             asyncio.ensure_future(client.expect_error(PUT, key=b"k%d" % i)) for i in range(10)
         ]
@@ -600,8 +600,8 @@ async def test_only_new_member_accepts_peers_during_slow_bootstrap(
             accepted.append(peer.connect_ex(("127.0.0.1", config.listen_peer_urls[0].port)) == 0)
         return await bootstrap(*arguments)
 
-    monkeypatch.setattr("kvorum.embed.member.REFUSE_PEERS_SECONDS", 0)
-    monkeypatch.setattr("kvorum.embed.member.bootstrap", slow_bootstrap)
+    monkeypatch.setattr("kvorum._hosting.assembly.member.REFUSE_PEERS_SECONDS", 0)
+    monkeypatch.setattr("kvorum._hosting.assembly.member.bootstrap", slow_bootstrap)
     for _ in range(2):  # the second start finds data
         async with run_member_with_config(config):
             pass

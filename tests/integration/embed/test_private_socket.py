@@ -12,11 +12,11 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from harness.async_runner import async_test
+from harness.polling import HANG_SECONDS
+from harness.server_binaries import EtcdBinaries
 from kvorum import AsyncClient, Client, embed
-from kvorum.member.backend.errors import DatabaseLockedError
-from tests.harness.async_runner import async_test
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.server_binaries import EtcdBinaries
+from kvorum._member.backend.errors import DatabaseLockedError
 
 pytestmark = pytest.mark.realtime
 

@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 
+from harness.embedded_cluster import Cluster
+from harness.embedded_member import MemberClient, async_test
+from harness.free_ports import free_port
+from harness.grpc_client import MEMBER_LIST, RANGE
+from harness.polling import HANG_SECONDS
 from kvorum import embed
-from kvorum.common import log
-from kvorum.member.server.errors import StartError
-from tests.harness.embedded_cluster import Cluster
-from tests.harness.embedded_member import MemberClient, async_test
-from tests.harness.free_ports import free_port
-from tests.harness.grpc_client import MEMBER_LIST, RANGE
-from tests.harness.polling import HANG_SECONDS
+from kvorum._common import log
+from kvorum._member.server.errors import StartError
 
 pytestmark = pytest.mark.realtime
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Final
 
-from tests.harness.faults import Feature
+from harness.faults import Feature
 
 MODULES: Final = (
     "toolkit",

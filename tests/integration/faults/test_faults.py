@@ -1,4 +1,4 @@
-"""Tries every fault at every request of the features in `table`. See `tests.harness.faults`.
+"""Tries every fault at every request of the features in `table`. See `harness.faults`.
 
 ``FAULTS=FEATURE/SCENARIO/FORM/REQUEST/FAULT`` selects combinations for the long tests. With
 ``FAULTS_TRACE=1`` and ``-s``, those that pass are printed too.
@@ -16,11 +16,11 @@ from typing import Final
 
 import pytest
 
-from tests.harness.faults.enumeration import draw_sample, list_all, take_control, try_each
-from tests.harness.faults.store import Store
-from tests.harness.faults.trial import Combination, Violation
-from tests.harness.member_process import MemberFactory
-from tests.harness.server_binaries import EtcdBinaries
+from harness.faults.enumeration import draw_sample, list_all, take_control, try_each
+from harness.faults.store import Store
+from harness.faults.trial import Combination, Violation
+from harness.member_process import MemberFactory
+from harness.server_binaries import EtcdBinaries
 from tests.integration.faults.table import MODULES, load_features
 
 pytestmark = pytest.mark.realtime

@@ -1,6 +1,6 @@
 """Each integration is tested with Kvorum and with etcd."""
 
-from tests.harness.server_fixtures import (  # noqa: F401 - fixtures
+from harness.server_fixtures import (  # noqa: F401 - fixtures
     shared_server_etcd35,
     shared_server_etcd37,
     shared_server_factory,

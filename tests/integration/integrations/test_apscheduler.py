@@ -29,14 +29,14 @@ from apscheduler.triggers.cron import CronTrigger
 from apscheduler.triggers.date import DateTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
+from harness.flaky_proxy import FlakyProxy
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
+from harness.user_project import ROOT
 from kvorum import Client, QuotaExceeded
 from kvorum.client.session import SharedConnectionState
 from kvorum.integrations.apscheduler import KvorumJobStore
 from kvorum.testing import Factory
-from tests.harness.flaky_proxy import FlakyProxy
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.user_project import ROOT
 
 pytestmark = pytest.mark.realtime
 

@@ -20,11 +20,11 @@ from pathlib import Path
 
 import pytest
 
+from harness.flaky_proxy import FlakyProxy
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import start_cluster, wait_for_leader
 from kvorum import Client
-from tests.harness.flaky_proxy import FlakyProxy
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import start_cluster, wait_for_leader
 
 JOBS_PER_MODE, DURATION_SECONDS = 50, 200
 """Each job is scheduled to run once per second for `DURATION_SECONDS`."""

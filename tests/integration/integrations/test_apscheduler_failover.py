@@ -14,11 +14,11 @@ import pytest
 from apscheduler import events
 from apscheduler.schedulers.background import BackgroundScheduler
 
+from harness.polling import HANG_SECONDS
 from kvorum import Client
 from kvorum.integrations.apscheduler import KvorumJobStore
 from kvorum.integrations.apscheduler.outages import MAX_FAILOVER_SECONDS, Wait, extend_grace_time
 from kvorum.testing import Factory, Member
-from tests.harness.polling import HANG_SECONDS
 
 FAILOVER_SECONDS = 2  # APScheduler's default grace time is one
 

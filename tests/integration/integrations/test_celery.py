@@ -24,13 +24,13 @@ from celery import VERSION, Celery, Task, beat
 from celery.exceptions import Reject
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 
+from harness.free_ports import free_port
+from harness.member_process import MemberProcess
+from harness.polling import wait_for
 from kvorum import AsyncClient, Client, OutcomeUnknown, Put
 from kvorum.client.operations import transactions
 from kvorum.integrations.celery import Entries, Once, Scheduler
 from kvorum.integrations.celery.beat.calendars import Calendar
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import wait_for
 
 # --- due times ----------------------------------------------------------------------------------
 

@@ -21,20 +21,20 @@ from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery.worker import state as worker_state
 from kombu.exceptions import EncodeError
 
+from harness.free_ports import free_port
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import Client, OutcomeUnknown, QuotaExceeded, Unavailable
 from kvorum._toolkit import large_values, space
 from kvorum._toolkit.key_watch import KeyWatch
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.internal import send
 from kvorum.client.operations import transactions
 from kvorum.client.rpc_methods import TIME_TO_LIVE
 from kvorum.integrations.celery import accepted_work, configure
 from kvorum.integrations.celery.backend import chords
 from kvorum.integrations.celery.store import get_shared_client
-from kvorum.pb import etcdserverpb as pb
 from kvorum.testing import Factory
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 LARGE = 1_700_000
 

@@ -19,6 +19,8 @@ import pytest
 from celery import Celery
 from celery.schedules import BaseSchedule, schedstate
 
+from harness.member_process import MemberProcess
+from harness.polling import wait_for
 from kvorum import Client, OutcomeUnknown, Put
 from kvorum.client.operations import transactions
 from kvorum.integrations.celery import Entries, Scheduler, configure
@@ -26,8 +28,6 @@ from kvorum.integrations.celery.beat.ownership import Candidate, sends_stored_en
 from kvorum.integrations.celery.beat.records import RunRecord
 from kvorum.integrations.celery.store import get_shared_client
 from kvorum.testing import Factory
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import wait_for
 
 INTERVAL_MS = 50
 

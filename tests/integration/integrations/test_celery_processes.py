@@ -21,11 +21,11 @@ from uuid import uuid4
 
 import pytest
 
+from harness.flaky_proxy import FlakyProxy
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import start_cluster
 from kvorum import Client
-from tests.harness.flaky_proxy import FlakyProxy
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import start_cluster
 
 DELIVERY_MODES: Final = ("most", "least")
 

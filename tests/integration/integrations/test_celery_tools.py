@@ -14,6 +14,8 @@ from celery.contrib.migrate import StopFiltering, migrate_tasks, move_task_by_id
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import ChannelError, OperationalError
 
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import AsyncClient, Client, Unavailable
 from kvorum._toolkit.lowlevel import get_view
 from kvorum._toolkit.task_queue.messages import Message
@@ -21,8 +23,6 @@ from kvorum._toolkit.task_queue.revocations import WINDOW_SECONDS, delete_ended
 from kvorum.integrations.celery import Transport
 from kvorum.integrations.celery.broker.options import find_connection_problem
 from kvorum.integrations.celery.store import get_shared_client
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
 from tests.integration.integrations.test_celery_backend import open_app
 
 pytestmark = pytest.mark.realtime

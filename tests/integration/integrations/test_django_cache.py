@@ -16,23 +16,23 @@ import pytest
 from django.core.cache.backends.locmem import LocMemCache
 from django.core.exceptions import ImproperlyConfigured
 
+from harness.django_caches import CacheFactory, get_client, make_cache, make_url  # noqa: F401
+from harness.flaky_proxy import FlakyProxy
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
 from kvorum import Client, InvalidRequest, OutcomeUnknown, Unavailable
+from kvorum._common.errors import Code
 from kvorum._toolkit.cache_space import get_weight
+from kvorum._wire.http2.core.grpc_headers import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.blocking.connection import Connection
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.internal import send as send_rpc
 from kvorum.client.plan import RpcAttemptStep
 from kvorum.client.rpc_methods import LEASE_REVOKE, LEASES
-from kvorum.common.errors import Code
-from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.integrations.django import cache_store
 from kvorum.integrations.django.cache import KvorumCache
 from kvorum.integrations.django.cache_entries import choose_lease_ttl
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.django_caches import CacheFactory, get_client, make_cache, make_url  # noqa: F401
-from tests.harness.flaky_proxy import FlakyProxy
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
 
 # ruff: noqa: F811 - fixtures
 

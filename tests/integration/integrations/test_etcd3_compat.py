@@ -28,15 +28,15 @@ from apscheduler.schedulers.background import BackgroundScheduler
 
 import etcd3
 from etcd3 import etcdrpc, events, exceptions
+from harness.certificates import CertificateAuthority
+from harness.free_ports import free_port
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import start_cluster
+from harness.user_project import ROOT
 from kvorum import Client, OutcomeUnknown
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.testing import Factory
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import start_cluster
-from tests.harness.user_project import ROOT
 
 pytestmark = pytest.mark.realtime
 

@@ -17,11 +17,11 @@ import msgspec
 import pydantic
 import pytest
 
+from harness.member_process import MemberProcess
+from harness.user_project import ROOT
 from kvorum import AsyncClient, Client, InvalidValue
 from kvorum.integrations.settings import live
 from kvorum.testing import Cluster
-from tests.harness.member_process import MemberProcess
-from tests.harness.user_project import ROOT
 
 pytestmark = pytest.mark.realtime
 

@@ -11,13 +11,13 @@ import pytest
 from celery import Celery
 from celery.schedules import crontab, schedule
 
+from harness.doc_example_runner import extract_doc_examples
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS
+from harness.user_project import ROOT
 from kvorum import Client
 from kvorum.integrations.celery import Entries, configure
 from kvorum.integrations.celery.store import get_shared_client
-from tests.harness.doc_example_runner import extract_doc_examples
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.user_project import ROOT
 
 pytestmark = pytest.mark.realtime
 

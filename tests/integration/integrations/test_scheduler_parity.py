@@ -42,11 +42,11 @@ from celery import Celery, Task, beat
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 from celery.utils import time as celery_time
 
+from harness.member_process import MemberProcess
+from harness.polling import wait_for
 from kvorum.integrations import celery as kvorum_celery
 from kvorum.integrations.apscheduler import KvorumJobStore
 from kvorum.integrations.celery.beat import calendars
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import wait_for
 
 DAY_SECONDS = 86_400
 

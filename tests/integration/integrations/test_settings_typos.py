@@ -16,11 +16,11 @@ import pytest
 from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
+from harness.polling import HANG_SECONDS
 from kvorum import Client, Entry, InvalidValue
 from kvorum.integrations._unknown_fields import find_unknown_fields, is_typo
 from kvorum.integrations.settings import live
 from kvorum.testing import Factory
-from tests.harness.polling import HANG_SECONDS
 
 
 @dataclass

@@ -13,16 +13,16 @@ import pytest
 from apscheduler.schedulers.background import BackgroundScheduler
 from celery import Celery
 
+from harness.polling import wait_for
 from kvorum import AccessDenied, Client, Unavailable
+from kvorum._common.status_codes import Code
+from kvorum._wire.http2.core.grpc_headers import RpcError
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.rpc_methods import TXN
-from kvorum.common.status_codes import Code
-from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.integrations.apscheduler import KvorumJobStore
 from kvorum.integrations.celery import Scheduler
 from kvorum.integrations.settings import live
 from kvorum.testing import Factory, Member
-from tests.harness.polling import wait_for
 
 pytestmark = pytest.mark.slow
 

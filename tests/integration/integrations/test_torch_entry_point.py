@@ -11,7 +11,7 @@ import tomllib
 
 import pytest
 
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
 
 
 @pytest.mark.realtime

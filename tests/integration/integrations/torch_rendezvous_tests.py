@@ -29,19 +29,19 @@ from torch.distributed.elastic import rendezvous as api
 from torch.distributed.elastic.rendezvous import dynamic_rendezvous as dynamic
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
+from harness.certificates import CertificateAuthority
+from harness.doc_example_runner import DocExampleRunner, extract_doc_examples
+from harness.free_ports import free_port
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import start_cluster, wait_for_leader
+from harness.user_project import ROOT
 from kvorum import Client
+from kvorum._common.status_codes import Code
+from kvorum._wire.http2.core.grpc_headers import RpcError
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.rpc_methods import TXN
-from kvorum.common.status_codes import Code
-from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.integrations.torch import _state_from_json, _state_to_json
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.doc_example_runner import DocExampleRunner, extract_doc_examples
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import start_cluster, wait_for_leader
-from tests.harness.user_project import ROOT
 
 DOC_PAGE = ROOT / "docs" / "integrations/pytorch.md"
 NodeFactory = Callable[..., Any]

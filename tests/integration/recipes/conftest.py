@@ -7,15 +7,15 @@ from uuid import uuid4
 
 import pytest
 
-from kvorum import Client
-from tests.harness.member_process import MemberProcess
-from tests.harness.server_fixtures import (  # noqa: F401 - fixtures
+from harness.member_process import MemberProcess
+from harness.server_fixtures import (  # noqa: F401 - fixtures
     shared_server_etcd35,
     shared_server_etcd37,
     shared_server_factory,
     shared_server_kvorum,
     store,
 )
+from kvorum import Client
 
 
 @pytest.fixture

@@ -8,17 +8,17 @@ from contextlib import AsyncExitStack, suppress
 from time import monotonic
 from uuid import uuid4
 
+from harness.flaky_proxy import FlakyProxy
+from harness.polling import HANG_SECONDS, LONG_TTL
 from kvorum import AsyncClient, Client, LeaseLost
 from kvorum._toolkit.task_queue import messages
 from kvorum._toolkit.task_queue.consumer import Consumer
 from kvorum._toolkit.task_queue.holdings import HeldMessage, Outcome
 from kvorum._toolkit.task_queue.publisher import Publisher
 from kvorum._toolkit.task_queue.session import Session
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.internal import get_view, send
 from kvorum.client.rpc_methods import LEASE_REVOKE
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.flaky_proxy import FlakyProxy
-from tests.harness.polling import HANG_SECONDS, LONG_TTL
 
 
 async def until(check: Callable[[], object], what: str) -> None:

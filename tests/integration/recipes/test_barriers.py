@@ -6,11 +6,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from harness.member_process import MemberProcess
+from harness.parallel_clients import run_clients_in_tasks, run_clients_in_threads
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import AsyncClient, Client
 from kvorum.recipes import AsyncBarrier, Barrier
-from tests.harness.member_process import MemberProcess
-from tests.harness.parallel_clients import run_clients_in_tasks, run_clients_in_threads
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.realtime
 

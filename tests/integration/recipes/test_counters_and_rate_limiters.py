@@ -14,13 +14,13 @@ from time import monotonic, sleep, time
 
 import pytest
 
+from harness.member_process import MemberProcess
+from harness.parallel_clients import run_clients_in_tasks, run_clients_in_threads
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import AsyncClient, Client, Put, QuotaExceeded, RateLimited, Unavailable, WaitTimeout
 from kvorum._toolkit import space
 from kvorum.client.plan import RpcAttemptStep
 from kvorum.recipes import AsyncCounter, AsyncRateLimiter, Counter, Queue, RateLimiter
-from tests.harness.member_process import MemberProcess
-from tests.harness.parallel_clients import run_clients_in_tasks, run_clients_in_threads
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.realtime
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.hide_nonportable_apis import make_python_command
-from tests.harness.member_process import MemberFactory, MemberProcess
+from harness.hide_nonportable_apis import make_python_command
+from harness.member_process import MemberFactory, MemberProcess
 
 pytestmark = pytest.mark.slow
 

@@ -10,6 +10,9 @@ from unittest.mock import patch
 
 import pytest
 
+from harness.async_runner import async_test
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import AsyncClient, Client, InvalidRequest, Put, WaitTimeout
 from kvorum.client.rpc_methods import LEASE_GRANT, TXN
 from kvorum.recipes import (
@@ -18,9 +21,6 @@ from kvorum.recipes import (
     ReadWriteLock,
     Semaphore,
 )
-from tests.harness.async_runner import async_test
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.realtime
 

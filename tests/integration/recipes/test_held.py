@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS
 from kvorum import Client, Leadership, LeaseLost
 from kvorum.client.lease import Lease
 from kvorum.recipes import Partitions, Queue, ReadWriteLock, Semaphore
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.realtime
 

@@ -6,11 +6,11 @@ import subprocess
 
 import pytest
 
+from harness.hide_nonportable_apis import make_python_command
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS
 from kvorum import Client, WaitTimeout
 from kvorum.recipes import Barrier, Queue, ReadWriteLock
-from tests.harness.hide_nonportable_apis import make_python_command
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS
 
 HOLDER_SCRIPT = """
 import sys, threading

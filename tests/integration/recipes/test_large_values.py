@@ -9,13 +9,13 @@ from contextlib import suppress
 
 import pytest
 
+from harness.member_process import MemberProcess
+from harness.polling import wait_for
 from kvorum import AsyncClient, Client, Delete, InvalidRequest, QuotaExceeded
 from kvorum._toolkit import large_values
 from kvorum._toolkit.large_values import MAX_SMALL_BYTES, MAX_VALUE_BYTES, Head, read, stage
 from kvorum._toolkit.space import Level, Usage
 from kvorum.testing import Factory
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import wait_for
 
 pytestmark = pytest.mark.realtime
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import Client, InvalidRequest, RateLimited, WaitTimeout
 from kvorum.recipes import (
     Barrier,
@@ -20,7 +21,6 @@ from kvorum.recipes import (
     ReadWriteLock,
     Semaphore,
 )
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.slow
 

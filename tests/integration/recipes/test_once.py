@@ -10,13 +10,13 @@ from uuid import uuid4
 
 import pytest
 
+from harness.member_process import MemberProcess
 from kvorum import Client, OutcomeUnknown, Put, QuotaExceeded, Unavailable
 from kvorum._toolkit.lowlevel import get_view, run
 from kvorum._toolkit.once import Fence, Once
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.operations import transactions
 from kvorum.client.plan import Plan
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.member_process import MemberProcess
 
 pytestmark = pytest.mark.realtime
 

@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 
+from harness.client_forms import ClientRunner, enter
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import AsyncClient, Client, Unavailable
 from kvorum.recipes import (
     AsyncSemaphore,
@@ -25,8 +27,6 @@ from kvorum.recipes import (
     Semaphore,
 )
 from kvorum.testing import Factory, Member
-from tests.harness.client_forms import ClientRunner, enter
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.realtime
 

@@ -8,10 +8,10 @@ from contextlib import ExitStack
 
 import pytest
 
+from harness.async_runner import async_test
+from harness.member_process import MemberProcess
 from kvorum import AsyncClient, Client, LeaseLost, Put, WaitTimeout
 from kvorum.recipes import AsyncPartitions, PartitionAssignment, Partitions
-from tests.harness.async_runner import async_test
-from tests.harness.member_process import MemberProcess
 
 pytestmark = pytest.mark.realtime
 

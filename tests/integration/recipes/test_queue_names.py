@@ -7,10 +7,10 @@ from contextlib import suppress
 
 import pytest
 
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import Client, WaitTimeout
 from kvorum._toolkit.job_queue import requests
 from kvorum.recipes import Counter, Queue
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.realtime
 

@@ -9,12 +9,12 @@ from itertools import count
 
 import pytest
 
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import Client, QuotaExceeded, WaitTimeout
 from kvorum._toolkit import space
 from kvorum._toolkit.job_queue import room
 from kvorum.recipes import Queue
 from kvorum.testing import Factory
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.realtime
 

@@ -11,17 +11,17 @@ from unittest.mock import patch
 
 import pytest
 
+from harness.async_runner import async_test
+from harness.member_process import MemberProcess
+from harness.parallel_clients import run_clients_in_tasks, run_clients_in_threads
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import AsyncClient, Client, InvalidRequest, LeaseLost, Put
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.internal import send as send_rpc
 from kvorum.client.plan import RpcAttemptStep
 from kvorum.client.rpc_methods import TIME_TO_LIVE
-from kvorum.pb import etcdserverpb as pb
 from kvorum.recipes import AsyncQueue, Job, Queue
 from kvorum.testing import Factory
-from tests.harness.async_runner import async_test
-from tests.harness.member_process import MemberProcess
-from tests.harness.parallel_clients import run_clients_in_tasks, run_clients_in_threads
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.realtime
 

@@ -12,15 +12,15 @@ from unittest.mock import patch
 
 import pytest
 
+from harness.polling import HANG_SECONDS
 from kvorum import Client, Delete, LeaseLost, RateLimited, WaitTimeout
+from kvorum._common.status_codes import Code
 from kvorum._toolkit import recent_state, space
+from kvorum._wire.http2.core.grpc_headers import RpcError
 from kvorum.client.aio import keeper
 from kvorum.client.plan import RpcAttemptStep
 from kvorum.client.rpc_methods import LEASE_REVOKE, TXN
-from kvorum.common.status_codes import Code
-from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.recipes import Counter, Queue, RateLimiter
-from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.realtime
 

@@ -10,12 +10,12 @@ from contextlib import AsyncExitStack
 
 import pytest
 
+from harness.async_runner import async_test
+from harness.member_process import MemberProcess
+from harness.parallel_clients import run_clients_in_threads
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import AsyncClient, Client, Delete, WaitTimeout
 from kvorum.recipes import AsyncSemaphore, Semaphore
-from tests.harness.async_runner import async_test
-from tests.harness.member_process import MemberProcess
-from tests.harness.parallel_clients import run_clients_in_threads
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.realtime
 

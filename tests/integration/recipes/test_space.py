@@ -6,13 +6,13 @@ import random
 
 import pytest
 
+from harness.polling import wait_for
 from kvorum import AccessDenied, Client, QuotaExceeded
 from kvorum._toolkit import space
 from kvorum.client.rpc_methods import STATUS
 from kvorum.client.session import SharedConnectionState
 from kvorum.recipes import Queue
 from kvorum.testing import Factory
-from tests.harness.polling import wait_for
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 

@@ -11,6 +11,10 @@ from typing import Any
 
 import pytest
 
+from harness.async_runner import async_test
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS, LONG_TTL
+from harness.random_seeds import make_rng
 from kvorum import AsyncClient, Client, Put
 from kvorum._toolkit.large_values import MAX_SMALL_BYTES
 from kvorum._toolkit.layouts.task_queues import REPORTS, list_waiting_prefixes
@@ -30,10 +34,6 @@ from kvorum._toolkit.task_queue.purge import purge
 from kvorum._toolkit.task_queue.tickets import Ticket, get_due_time
 from kvorum.client.plan import Plan
 from kvorum.integrations.celery.broker.routing import escape
-from tests.harness.async_runner import async_test
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS, LONG_TTL
-from tests.harness.random_seeds import make_rng
 from tests.integration.recipes.task_queue_workers import Site, Worker, until
 
 pytestmark = pytest.mark.realtime

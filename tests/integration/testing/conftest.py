@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.user_project import TempUserProject
 from kvorum.testing.pytest_plugin import kvorum, kvorum_cluster, kvorum_factory
-from tests.harness.user_project import TempUserProject
 
 
 @pytest.fixture

@@ -11,9 +11,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
-from kvorum.testing import Cluster, Factory, Member, MemberError
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     ALARM,
     MEMBER_LIST,
     PUT,
@@ -22,8 +20,10 @@ from tests.harness.grpc_client import (
     BidiStream,
     GrpcClient,
 )
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.server_binaries import EtcdBinaries
+from harness.polling import HANG_SECONDS
+from harness.server_binaries import EtcdBinaries
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum.testing import Cluster, Factory, Member, MemberError
 
 pytestmark = pytest.mark.realtime
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.current_process import read_proc_stat
-from tests.harness.polling import wait_for
-from tests.harness.user_project import TempUserProject, parse_pytest_summary
+from harness.polling import wait_for
+from harness.user_project import TempUserProject, parse_pytest_summary
+from kvorum._common.current_process import read_proc_stat
 
 SAMPLES_DIR = Path(__file__).parent / "programs"
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     COMPACT,
     DELETE_RANGE,
     KEEP_ALIVE_PATH,
@@ -14,6 +13,7 @@ from tests.harness.grpc_client import (
     TXN,
     WATCH_PATH,
 )
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.interop.differential.steps import RequestStep, StepKind
 from tests.interop.differential.store_model import StoreModel
 

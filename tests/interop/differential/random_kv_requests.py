@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.interop.differential.store_model import StoreModel
 
 MAX_TXN_OPS = 128

@@ -6,8 +6,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     COMPACT,
     DELETE_RANGE,
     HASH_KV,
@@ -22,6 +21,7 @@ from tests.harness.grpc_client import (
     WATCH_PATH,
     RpcResult,
 )
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.interop.differential import malformed_requests, random_kv_requests
 from tests.interop.differential.steps import RequestStep, StepKind
 from tests.interop.differential.store_model import OpenWatch, StoreModel

@@ -23,10 +23,7 @@ import time
 from itertools import groupby
 from typing import Any
 
-from kvorum.common import errors
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     KEEP_ALIVE_PATH,
     LEASE_GRANT,
     LEASE_LEASES,
@@ -37,6 +34,9 @@ from tests.harness.grpc_client import (
     WATCH_PATH,
     RpcResult,
 )
+from kvorum._common import errors
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 from tests.interop.differential.steps import RequestStep, StepKind
 from tests.interop.differential.watch_checker import WatchSession
 

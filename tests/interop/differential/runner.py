@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     COMPACT,
     HASH_KV,
     LEASE_GRANT,
@@ -16,6 +15,7 @@ from tests.harness.grpc_client import (
     RANGE,
     RpcResult,
 )
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.interop.differential.request_generator import RequestGenerator
 from tests.interop.differential.response_comparison import (
     ResponseComparator,

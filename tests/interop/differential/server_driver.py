@@ -6,8 +6,7 @@ import queue
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     COMPACT,
     KEEP_ALIVE_PATH,
     LEASE_GRANT,
@@ -19,7 +18,8 @@ from tests.harness.grpc_client import (
     RpcFailedError,
     RpcResult,
 )
-from tests.harness.member_process import MemberProcess
+from harness.member_process import MemberProcess
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.interop.differential.steps import RequestStep, StepKind
 from tests.interop.differential.watch_checker import (
     FullHistoryWatchSession,

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import KEEP_ALIVE_PATH, METHODS_BY_PATH, WATCH_PATH
+from harness.grpc_client import KEEP_ALIVE_PATH, METHODS_BY_PATH, WATCH_PATH
+from kvorum._wire.pb import etcdserverpb as pb
 
 
 class StepKind(Enum):

@@ -10,10 +10,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.bolt.reader import BoltFile
-from kvorum.pb import authpb
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     AUTH_ENABLE,
     AUTHENTICATE,
     COMPACT,
@@ -27,8 +24,11 @@ from tests.harness.grpc_client import (
     RpcResult,
     make_rpc_method,
 )
-from tests.harness.member_process import MemberFactory
-from tests.harness.process_cluster import move_leader, start_cluster, wait_for_cluster_version
+from harness.member_process import MemberFactory
+from harness.process_cluster import move_leader, start_cluster, wait_for_cluster_version
+from kvorum._wire.bolt.reader import BoltFile
+from kvorum._wire.pb import authpb
+from kvorum._wire.pb import etcdserverpb as pb
 
 AUTH = {
     name: make_rpc_method("Auth", name, f"Auth{name}")

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.go_build import build_go_binary
-from tests.harness.grpc_client import RANGE
-from tests.harness.member_process import MemberFactory
-from tests.harness.process_cluster import start_members
-from tests.harness.server_binaries import get_etcd_major_minor
+from harness.go_build import build_go_binary
+from harness.grpc_client import RANGE
+from harness.member_process import MemberFactory
+from harness.process_cluster import start_members
+from harness.server_binaries import get_etcd_major_minor
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.interop.differential import random_kv_requests
 from tests.interop.differential.request_generator import RequestGenerator
 from tests.interop.differential.runner import DifferentialRunner, ResponseMismatchError

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     DELETE_RANGE,
     HASH_KV,
     LEASE_TTL,
@@ -21,8 +20,9 @@ from tests.harness.grpc_client import (
     GrpcClient,
     RpcResult,
 )
-from tests.harness.member_process import MemberFactory
-from tests.harness.process_cluster import start_members
+from harness.member_process import MemberFactory
+from harness.process_cluster import start_members
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.interop.differential import watch_checker
 from tests.interop.differential.request_generator import RequestGenerator
 from tests.interop.differential.runner import DifferentialRunner, ResponseMismatchError

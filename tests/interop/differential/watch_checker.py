@@ -12,9 +12,9 @@ import threading
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
-from tests.harness.grpc_client import WATCH_PATH, GrpcClient, RpcResult
+from harness.grpc_client import WATCH_PATH, GrpcClient, RpcResult
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 
 WAIT_SECONDS = 15.0
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.member_process import MemberProcess
+from harness.member_process import MemberProcess
 
 
 @pytest.fixture(params=[pytest.param("etcd37_binary", id="etcd", marks=pytest.mark.long), "kvorum"])

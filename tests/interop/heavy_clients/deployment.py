@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Final
 
 from bench.process_usage import read_memory_usage
-from tests.harness.free_ports import free_port
-from tests.harness.go_build import build_go_binary
-from tests.harness.grpc_client import STATUS
-from tests.harness.member_process import MemberProcess
-from tests.harness.process_cluster import call_member, sort_leader_first, start_members
-from tests.harness.server_binaries import is_kvorum_binary
+from harness.free_ports import free_port
+from harness.go_build import build_go_binary
+from harness.grpc_client import STATUS
+from harness.member_process import MemberProcess
+from harness.process_cluster import call_member, sort_leader_first, start_members
+from harness.server_binaries import is_kvorum_binary
 
 MEMORY_LIMIT_MIB: Final = 256 + 200e6 / 2**20
 """The default memory budget plus 200 MB, as promised in docs/evaluate/limits.md."""

@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     COMPACT,
     DELETE_RANGE,
     LEASE_GRANT,
@@ -19,9 +18,10 @@ from tests.harness.grpc_client import (
     WATCH_PATH,
     GrpcClient,
 )
-from tests.harness.member_process import MemberFactory
-from tests.harness.process_cluster import sort_leader_first, start_cluster
-from tests.harness.server_binaries import is_kvorum_binary
+from harness.member_process import MemberFactory
+from harness.process_cluster import sort_leader_first, start_cluster
+from harness.server_binaries import is_kvorum_binary
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.interop.heavy_clients.test_go_client import DISTANT_FLAGS
 from tests.interop.heavy_clients.test_grpcio_client import read_responses
 

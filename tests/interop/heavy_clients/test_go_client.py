@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.process_cluster import move_leader
-from tests.harness.server_binaries import EtcdBinaries, is_kvorum_binary
+from harness.certificates import CertificateAuthority
+from harness.free_ports import free_port
+from harness.member_process import MemberFactory, MemberProcess
+from harness.prerequisites import require_prerequisite
+from harness.process_cluster import move_leader
+from harness.server_binaries import EtcdBinaries, is_kvorum_binary
 from tests.interop.heavy_clients.deployment import (
     CLIENT_TIMEOUT_SECONDS,
     assert_stable,

@@ -15,8 +15,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     HASH_KV,
     KEEP_ALIVE_PATH,
     LEASE_GRANT,
@@ -26,7 +25,8 @@ from tests.harness.grpc_client import (
     GrpcClient,
     RpcResult,
 )
-from tests.harness.member_process import MemberFactory
+from harness.member_process import MemberFactory
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.interop.heavy_clients.deployment import CLIENT_TIMEOUT_SECONDS, assert_stable
 
 pytestmark = pytest.mark.slow

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.free_ports import free_port
-from tests.harness.grpc_client import PUT, RANGE, GrpcClient
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.process_cluster import start_cluster
-from tests.harness.user_project import ROOT
+from harness.free_ports import free_port
+from harness.grpc_client import PUT, RANGE, GrpcClient
+from harness.member_process import MemberFactory, MemberProcess
+from harness.prerequisites import require_prerequisite
+from harness.process_cluster import start_cluster
+from harness.user_project import ROOT
 from tests.interop.heavy_clients.deployment import CLIENT_TIMEOUT_SECONDS, assert_stable
 from tests.interop.heavy_clients.test_go_client import DISTANT_FLAGS, run_load
 from tests.interop.heavy_clients.test_grpcio_client import (

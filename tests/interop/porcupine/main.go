@@ -1,5 +1,5 @@
 // Command porcupine reads a history as JSON from stdin, and prints whether it is linearizable:
-// "Ok" or "Illegal". If it cannot decide, it exits with an error. See tests/harness/porcupine.py.
+// "Ok" or "Illegal". If it cannot decide, it exits with an error. See harness/porcupine.py.
 package main
 
 import (

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.member_process import KVORUM_BINARY, MemberFactory
-from tests.harness.server_binaries import EtcdBinaries
+from harness.member_process import KVORUM_BINARY, MemberFactory
+from harness.server_binaries import EtcdBinaries
 from tests.interop.procedures.deployment import KVORUMUTL, Deployment
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from threading import Event
 from typing import Final
 
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     ALARM,
     MEMBER_LIST,
     MEMBER_REMOVE,
@@ -24,9 +24,9 @@ from tests.harness.grpc_client import (
     GrpcClient,
     RpcFailedError,
 )
-from tests.harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import (
+from harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import (
     add_member,
     assert_same_state,
     call_member,
@@ -34,8 +34,8 @@ from tests.harness.process_cluster import (
     format_initial_cluster,
     spawn_added_member,
 )
-from tests.harness.server_binaries import EtcdBinaries
-from tests.harness.wal_corruption import copy_sparse_directory
+from harness.server_binaries import EtcdBinaries
+from harness.wal_corruption import copy_sparse_directory
 
 Cluster = Sequence[MemberProcess]
 

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from tests.harness.process_cluster import pause_members
+from harness.process_cluster import pause_members
 from tests.interop.procedures.deployment import Deployment, list_files, unmount
 
 

@@ -11,23 +11,23 @@ from contextlib import suppress
 
 import pytest
 
-from tests.harness.grpc_client import PUT, RANGE, RpcFailedError
-from tests.harness.member_process import KVORUM_BINARY, MemberFactory
-from tests.harness.operator_advice import (
+from harness.grpc_client import PUT, RANGE, RpcFailedError
+from harness.member_process import KVORUM_BINARY, MemberFactory
+from harness.operator_advice import (
     replace_as_advised,
     run_suggested_command,
     wait_for_fatal_error,
     wait_for_lost_log,
 )
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import (
+from harness.polling import wait_for
+from harness.process_cluster import (
     call_member,
     move_leader,
     pause_members,
     sort_leader_first,
     wait_for_leader,
 )
-from tests.harness.server_binaries import EtcdBinaries
+from harness.server_binaries import EtcdBinaries
 from tests.interop.procedures.deployment import Deployment, list_files
 
 

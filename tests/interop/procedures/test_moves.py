@@ -7,16 +7,16 @@ import shutil
 
 import pytest
 
-from tests.harness.free_ports import free_port
-from tests.harness.grpc_client import MEMBER_UPDATE
-from tests.harness.member_process import MemberProcess
-from tests.harness.process_cluster import (
+from harness.free_ports import free_port
+from harness.grpc_client import MEMBER_UPDATE
+from harness.member_process import MemberProcess
+from harness.process_cluster import (
     add_member,
     call_with_retry,
     format_initial_cluster,
     wait_for_storage_version,
 )
-from tests.harness.wal_corruption import copy_sparse_directory
+from harness.wal_corruption import copy_sparse_directory
 from tests.interop.procedures.deployment import KVORUMUTL, Deployment, run, run_and_interrupt
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.polling import wait_for
 from tests.e2e.corruption.corruption_helpers import get_doctor_findings
-from tests.harness.polling import wait_for
 from tests.interop.procedures.deployment import Deployment, run_and_interrupt
 
 FORCE = "--force-new-cluster"

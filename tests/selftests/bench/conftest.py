@@ -10,7 +10,7 @@ import pytest
 from bench.loadgen.load_generators import ClosedLoopGenerator, LoadConnectionGroup
 from bench.loadgen.request_templates import MixedReadWriteSource
 from bench.server_process import MemberProcess, ServerExecutable
-from tests.harness.server_binaries import EtcdBinaries
+from harness.server_binaries import EtcdBinaries
 
 # A short election timeout speeds up restarts, and a low bcrypt cost speeds up logins.
 FAST_FLAGS = ("--heartbeat-interval=10", "--election-timeout=100", "--bcrypt-cost=4")

@@ -11,9 +11,9 @@ import pytest
 
 from bench.api.features import GROUPS
 from bench.api.worker import link_socket
+from harness.user_project import ROOT
 from kvorum import Client, embed
 from kvorum.client.internal import get_view
-from tests.harness.user_project import ROOT
 
 
 @pytest.mark.slow

@@ -21,8 +21,8 @@ from bench.loadgen.socket_loop import LoadError
 from bench.round_metrics import METRICS
 from bench.server_process import MemberProcess, ServerExecutable
 from bench.workloads import BenchmarkSettings, Workload
-from tests.harness.go_build import BUILD_FLAGS, run_go
-from tests.harness.prerequisites import require_prerequisite
+from harness.go_build import BUILD_FLAGS, run_go
+from harness.prerequisites import require_prerequisite
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from bench import __main__ as command
 from bench.large.machine import find_device, find_own_cgroup, has_cgroups
 from bench.large.steps import STEPS
 from bench.round_metrics import METRICS
-from tests.harness.prerequisites import skip_unless
+from harness.prerequisites import skip_unless
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

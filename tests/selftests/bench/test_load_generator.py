@@ -16,7 +16,7 @@ from bench.loadgen.socket_loop import EpollLoop, LoadError
 from bench.loadgen.watch_keepalive_load import WatchFanOutLoad
 from bench.server_process import MemberProcess
 from bench.workloads import verify_puts, verify_swaps
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 
 @pytest.fixture

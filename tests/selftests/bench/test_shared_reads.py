@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from bench.shared_reads.rows import DISKCACHE, ROWS
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
 
 
 @pytest.mark.slow

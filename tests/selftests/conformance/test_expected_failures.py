@@ -7,9 +7,9 @@ from itertools import permutations
 
 import pytest
 
-from tests.conformance.outcomes import evaluate_output, is_within, load_expected_failures
-from tests.conformance.suites import SUITES
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
+from tests.suites.conformance.outcomes import evaluate_output, is_within, load_expected_failures
+from tests.suites.conformance.suites import SUITES
 
 parametrize_servers = pytest.mark.parametrize("server", ["kvorum", "etcd"])
 

@@ -6,8 +6,8 @@ from argparse import Namespace
 
 import pytest
 
-from tests.conformance.__main__ import DEFAULT_ROUNDS, get_run_name, summarize_outcomes
-from tests.conformance.outcomes import Outcome, reject_unexpected_skips
+from tests.suites.conformance.__main__ import DEFAULT_ROUNDS, get_run_name, summarize_outcomes
+from tests.suites.conformance.outcomes import Outcome, reject_unexpected_skips
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.conformance.outcomes import (
+from tests.suites.conformance.outcomes import (
     TIMED_OUT,
     ExpectedFailure,
     Outcome,

@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 from unittest.mock import patch
 
-from tests.conformance import runner
-from tests.conformance.suites import Job
+from tests.suites.conformance import runner
+from tests.suites.conformance.suites import Job
 
 JOBS = [Job("e2e/TestGood"), Job("e2e/TestBad"), Job("e2e/TestGood", round=2)]
 

@@ -23,10 +23,10 @@ from fuzz.targets.http2_frames import Http2Case
 from fuzz.targets.json_gateway import generate_gateway_request
 from fuzz.targets.rpc_selection import COMPARED_RPCS
 from fuzz.targets.websocket import HANDSHAKE, WebSocketCase
-from kvorum.member.api.method_table import METHODS, StreamingKind
-from tests.harness.embedded_member import MemberClient, async_test, run_embedded_member
-from tests.harness.grpc_client import RANGE
-from tests.harness.loop_iteration_work_counter import MAX_CALLS_PER_ITERATION, LoopIterationCounter
+from harness.embedded_member import MemberClient, async_test, run_embedded_member
+from harness.grpc_client import RANGE
+from harness.loop_iteration_work_counter import MAX_CALLS_PER_ITERATION, LoopIterationCounter
+from kvorum._member.api.method_table import METHODS, StreamingKind
 
 pytestmark = pytest.mark.interpreted_only
 

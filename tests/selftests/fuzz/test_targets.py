@@ -14,8 +14,8 @@ import pytest
 from fuzz.fixtures.base import FixtureConfig, FixtureManager
 from fuzz.runner import Finding, FuzzRunner
 from fuzz.targets import TARGETS
+from harness.etcd37_build import ensure_etcd37, is_etcd37_built
 from kvorum.testing.fork_server_client import ForkServerClient
-from tests.harness.etcd37_build import ensure_etcd37, is_etcd37_built
 
 pytestmark = pytest.mark.etcd  # responses are compared with etcd's
 SEED = 20

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.kubernetes.checker import check_coverage, check_history
-from tests.kubernetes.history import (
+from tests.suites.kubernetes.checker import check_coverage, check_history
+from tests.suites.kubernetes.history import (
     History,
     Listing,
     ObjectVersion,

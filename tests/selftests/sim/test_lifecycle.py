@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.harness.user_project import ROOT
+from harness.user_project import ROOT
 
 pytestmark = pytest.mark.realtime
 

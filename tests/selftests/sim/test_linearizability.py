@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from harness.history_generator import HistoryGenerator
 from kvorum.testing.history import (
     Compare,
     Delete,
@@ -29,7 +30,6 @@ from kvorum.testing.history import (
 )
 from kvorum.testing.kv_model import KeyspaceState, apply_request, derive_watch_events, results_match
 from kvorum.testing.linearizability import SearchLimitExceededError, check
-from tests.harness.history_generator import HistoryGenerator
 
 
 def is_linearizable_brute_force(history: list[Operation]) -> bool:

@@ -14,12 +14,12 @@ from collections import Counter
 
 import pytest
 
-from kvorum.member.backend import database
+from harness.user_project import ROOT
+from kvorum._member.backend import database
 from sim.fake_stdlib import FakeOs
 from sim.mutations import BUGS
 from sim.run import RunReport, Simulation, run_seed
 from sim.scenario import Scenario
-from tests.harness.user_project import ROOT
 
 # The simulator monkeypatches modules, which does not work if they are compiled.
 pytestmark = pytest.mark.interpreted_only

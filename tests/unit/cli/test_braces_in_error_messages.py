@@ -7,8 +7,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from kvorum.cli.framework.errors import CommandError
-from kvorum.cli.utl.defrag import run_defrag
+from kvorum._cli.framework.errors import CommandError
+from kvorum._cli.utl.defrag import run_defrag
 
 
 def test_defrag_reports_missing_directory(tmp_path: Path) -> None:

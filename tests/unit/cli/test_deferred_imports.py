@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum import pb
-from kvorum.cli.framework.deferred_imports import defer_annotations, defer_modules, defer_package
+from kvorum._cli.framework.deferred_imports import defer_annotations, defer_modules, defer_package
+from kvorum._wire import pb
 
 NAME = "deferred_example"
 

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
-from kvorum.cli.ctl.endpoint_commands import _format_status_fields
-from kvorum.pb import etcdserverpb as pb
+from kvorum._cli.ctl.endpoint_commands import _format_status_fields
+from kvorum._wire.pb import etcdserverpb as pb
 
 
 def test_raft_term_is_printed_once() -> None:

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import yaml
 
-from kvorum.cli.ctl.import_file import parse_import_file
-from kvorum.cli.framework.errors import EXIT_BAD_INPUT, CommandError
-from kvorum.cli.framework.key_export import export_key_values
-from kvorum.pb import mvccpb
+from kvorum._cli.ctl.import_file import parse_import_file
+from kvorum._cli.framework.errors import EXIT_BAD_INPUT, CommandError
+from kvorum._cli.framework.key_export import export_key_values
+from kvorum._wire.pb import mvccpb
 
 WORDS = "no 010 1.10 2026-13-45 ~ null << = --- ... !!binary *a &a base64 \\u0041 {} [] - ? |"
 CHARACTERS = " \t\n\r\0\x1b\x7f\x85\x9b\xa0\u2028\u2029\u202e\ufeff\ufffe\U0001f600é日'\"\\#:,%"

@@ -9,10 +9,10 @@ from contextlib import redirect_stdout
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.cli.ctl import printer
-from kvorum.cli.framework.argparser import Invocation
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
+from kvorum._cli.ctl import printer
+from kvorum._cli.framework.argparser import Invocation
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 
 numbers = st.integers(-2, 2) | st.integers(-(1 << 63), (1 << 63) - 1)
 values = st.binary() | st.binary().map(lambda data: data * 10_000)

@@ -7,9 +7,9 @@ from itertools import product
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.cli.ctl.quoted_bytes import quote_bytes
-from kvorum.cli.framework.go_format import decode_lossless
-from kvorum.common.gocompat.text_format import quote
+from kvorum._cli.ctl.quoted_bytes import quote_bytes
+from kvorum._cli.framework.go_format import decode_lossless
+from kvorum._common.gocompat.text_format import quote
 
 BOUNDARIES = b'\0"a\\\x7f\x80\x8f\x90\x9f\xa0\xbf\xc0\xc2\xdf\xe0\xed\xef\xf0\xf4\xf5\xff'
 

@@ -10,10 +10,14 @@ from unittest import mock
 
 import pytest
 
-from kvorum.cli.server import systemd_install
-from kvorum.cli.server.systemd_unit import SystemdUnitSettings, render_environment_file, render_unit
-from kvorum.provisioning.errors import SetupError
-from tests.harness.random_seeds import parametrize_seeds
+from harness.random_seeds import parametrize_seeds
+from kvorum._cli.server import systemd_install
+from kvorum._cli.server.systemd_unit import (
+    SystemdUnitSettings,
+    render_environment_file,
+    render_unit,
+)
+from kvorum._hosting.provisioning.errors import SetupError
 
 KEYS = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
 NETWORK = {"HTTPS_PROXY": "http://proxy", "SSL_CERT_FILE": "/missing/ca.pem"}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.cli.ctl.tokenizer import split_words
-from kvorum.cli.framework.errors import CommandError
+from kvorum._cli.ctl.tokenizer import split_words
+from kvorum._cli.framework.errors import CommandError
 
 
 @pytest.mark.parametrize("escape", [r"\ud800", r"\U00110000", r"\UFFFFFFFF", r"\777"])

@@ -1,6 +1,6 @@
 """Tests for exponential backoff."""
 
-from kvorum.common.backoff import Backoff
+from kvorum._common.backoff import Backoff
 
 
 def test_delays_grow_to_the_maximum_and_start_again() -> None:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common.fair_queue import FairQueue, identify_client
+from kvorum._common.fair_queue import FairQueue, identify_client
 
 CLIENT_COUNT = 3
 

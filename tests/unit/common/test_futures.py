@@ -7,8 +7,8 @@ import gc
 
 import pytest
 
-from kvorum.common.futures import shield
-from tests.harness.async_runner import async_test
+from harness.async_runner import async_test
+from kvorum._common.futures import shield
 
 
 @async_test

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from kvorum import version
-from kvorum.common.installation import Installation, is_at_least
-from kvorum.daemon.attached_app_processes import LATE_IMPORTS
+from kvorum._common.installation import Installation, is_at_least
+from kvorum._hosting.daemon.attached_app_processes import LATE_IMPORTS
 
 
 def test_versions_are_ordered() -> None:
@@ -37,7 +37,7 @@ def test_deleted_or_upgraded_files_are_noticed(
 
 
 def test_embedded_member_loads_early_what_it_cannot_run_without() -> None:
-    member = Path(version.__file__).with_name("member")
+    member = Path(version.__file__).with_name("_member")
     sources = [
         path.read_text()
         for package in ("backend", "server/snapshots", "server/cluster", "server/repair/compare")

@@ -11,15 +11,15 @@ from pathlib import Path
 import pyrage
 import pytest
 
-from kvorum.backup.compression_encryption import list_recipients
-from kvorum.backup.errors import BackupError
-from kvorum.backup.signing import SigningKey
-from kvorum.common.member_env_file import format_env_file, read_env_file, read_env_file_or_empty
-from kvorum.common.password_files import read_password_file, read_password_line
-from kvorum.config import ConfigError
-from kvorum.config.yaml_file import read_config_file
-from kvorum.net.tls.certificate_files import _read_pem_blocks
-from kvorum.net.tls.config import TlsConfigError
+from kvorum._common.member_env_file import format_env_file, read_env_file, read_env_file_or_empty
+from kvorum._common.password_files import read_password_file, read_password_line
+from kvorum._member.config import ConfigError
+from kvorum._member.config.yaml_file import read_config_file
+from kvorum._operations.backup.compression_encryption import list_recipients
+from kvorum._operations.backup.errors import BackupError
+from kvorum._operations.backup.signing import SigningKey
+from kvorum._wire.net.tls.certificate_files import _read_pem_blocks
+from kvorum._wire.net.tls.config import TlsConfigError
 
 PEM = SigningKey.from_secret("a").encode().decode()
 IDENTITY = pyrage.x25519.Identity.generate()

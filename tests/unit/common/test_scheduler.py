@@ -7,9 +7,9 @@ import asyncio
 
 import pytest
 
-from kvorum.common import scheduler as module
-from kvorum.common.scheduler import FairScheduler
-from tests.harness.async_runner import async_test
+from harness.async_runner import async_test
+from kvorum._common import scheduler as module
+from kvorum._common.scheduler import FairScheduler
 
 
 class FakeFairSchedulerJob:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.shell_commands import format_command
+from kvorum._common.shell_commands import format_command
 
 PIECES = [*"a7 '\"\\`$*~#;&|<>!\n\r\t\x1b\x9b\u202e\xa0é日\udcff", "$(echo x)", "${HOME}", "{a,b}"]
 

@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvorum.common import supervision
-from kvorum.common.supervision import BackgroundTasks
-from tests.harness.async_runner import async_test
+from harness.async_runner import async_test
+from kvorum._common import supervision
+from kvorum._common.supervision import BackgroundTasks
 
 
 def fail() -> None:

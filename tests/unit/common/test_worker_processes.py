@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import worker_processes
-from kvorum.common.worker_processes import Worker, WorkerError, WorkerStalledError
-from kvorum.member.backend import BackendError, CorruptRecordError
-from kvorum.member.mvcc.index.layered_index import IndexMismatchError
-from tests.harness.embedded_member import async_test
+from harness.embedded_member import async_test
+from kvorum._common import worker_processes
+from kvorum._common.worker_processes import Worker, WorkerError, WorkerStalledError
+from kvorum._member.backend import BackendError, CorruptRecordError
+from kvorum._member.mvcc.index.layered_index import IndexMismatchError
 
 pytestmark = pytest.mark.realtime
 
@@ -38,7 +38,9 @@ def test_results_and_errors_are_passed_on(worker: Worker) -> None:
     assert worker.call(print, "this is not a message") is None
     assert worker.call(os.nice, 0) == min(os.nice(0) + 1, 19)
     with pytest.raises(CorruptRecordError, match="revision 1 is damaged") as caught:
-        worker.call(exec, "import kvorum.member.backend as b; raise b.CorruptRecordError([b'\\1'])")
+        worker.call(
+            exec, "import kvorum._member.backend as b; raise b.CorruptRecordError([b'\\1'])"
+        )
     assert caught.value.revisions == [b"\1"]
     with pytest.raises(WorkerError, match="ValueError: invalid literal"):
         worker.call(int, "not in `raises`")

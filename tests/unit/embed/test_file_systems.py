@@ -10,8 +10,8 @@ from typing import Final
 import pytest
 
 from kvorum import InvalidRequest
-from kvorum.embed.app import file_systems
-from kvorum.embed.app.file_systems import SINGLE_MACHINE_VARIABLE, check_not_shared
+from kvorum.embed import file_systems
+from kvorum.embed.file_systems import SINGLE_MACHINE_VARIABLE, check_not_shared
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's mount table")
 

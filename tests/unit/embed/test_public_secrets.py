@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.embed.app import api
-from kvorum.embed.app.public_secrets import find_password_problem
-from tests.harness.random_seeds import parametrize_seeds
+from harness.random_seeds import parametrize_seeds
+from kvorum._hosting.attachment.public_secrets import find_password_problem
+from kvorum.embed import api
 
 SECRET = "Zq8mW1xKp0LrT7vYc3NbH5sD"
 TEMPLATES = [

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.embed.app.restart_policy import (
+from harness.random_seeds import make_rng
+from kvorum._hosting.attachment.restart_policy import (
     MAX_YIELDS,
     RETRY_SECONDS,
     Attempt,
@@ -15,7 +16,6 @@ from kvorum.embed.app.restart_policy import (
     Stop,
     decide_next,
 )
-from tests.harness.random_seeds import make_rng
 
 FAILED = Attempt(Ending.FAILED, reason="no space")
 

@@ -8,8 +8,12 @@ from codecs import BOM_UTF8
 
 import pytest
 
-from kvorum.embed.app.secret_text import encode_secret, list_possible_secrets, read_secret_lines
-from tests.harness.random_seeds import parametrize_seeds
+from harness.random_seeds import parametrize_seeds
+from kvorum._hosting.attachment.secret_text import (
+    encode_secret,
+    list_possible_secrets,
+    read_secret_lines,
+)
 
 SECRET, OTHER = b"Zq8mW1xKp0LrT7vYc3NbH5sD", b"u4GfJ9eAo2XiR6wQk1MyB8tE"
 COMMENT = b"# This file is managed by a robot. Do not edit."

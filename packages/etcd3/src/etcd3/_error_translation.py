@@ -9,8 +9,8 @@ from functools import cache
 from typing import Final
 
 from etcd3 import exceptions
+from kvorum._common.errors import Code
 from kvorum.client.errors import Compacted, Error, OutcomeUnknown, Unavailable
-from kvorum.common.errors import Code
 
 _EXCEPTION_BY_STATUS: Final = {
     "DEADLINE_EXCEEDED": exceptions.ConnectionTimeoutError,

@@ -24,6 +24,9 @@ from etcd3.members import Member
 from etcd3.transactions import BaseCompare, Create, Delete, Operation, Put, Txn, Value
 from etcd3.utils import to_bytes
 from etcd3.watch import WatchCallback, Watcher, WatchResponse
+from kvorum._common.key_ranges import ALL_KEYS, prefix_range
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 from kvorum.client import rpc_methods
 from kvorum.client.blocking.admin import Cluster
 from kvorum.client.blocking.transport import Transport
@@ -32,9 +35,6 @@ from kvorum.client.results import StrOrBytes
 from kvorum.client.rpc_methods import RpcMethod
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, StrPath
-from kvorum.common.key_ranges import ALL_KEYS, prefix_range
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvorum.pb import mvccpb
+from kvorum._wire.pb import mvccpb
 
 
 class Event:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from etcd3.client import MultiEndpointEtcd3Client

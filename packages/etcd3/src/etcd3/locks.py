@@ -10,8 +10,8 @@ from uuid import uuid4
 from etcd3.exceptions import Etcd3Exception, RevisionCompactedError, RpcError, WatchTimedOut
 from etcd3.leases import Lease
 from etcd3.transactions import Create, Delete, Get, Put, Txn, Value
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.rpc_methods import RETRYABLE_TXN
-from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from etcd3.client import MultiEndpointEtcd3Client

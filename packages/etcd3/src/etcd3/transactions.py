@@ -8,8 +8,8 @@ from typing import Any, ClassVar, Self, TypeAlias
 
 from etcd3.leases import Lease
 from etcd3.utils import lease_to_id, to_bytes
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.results import StrOrBytes
-from kvorum.pb import etcdserverpb as pb
 
 
 class BaseCompare:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from kvorum.common.key_ranges import get_prefix_range_end
+from kvorum._common.key_ranges import get_prefix_range_end
 
 if TYPE_CHECKING:
     from etcd3.leases import Lease

@@ -16,13 +16,13 @@ from etcd3._error_translation import translate_watch_errors
 from etcd3.events import Event, new_event
 from etcd3.exceptions import WatchTimedOut
 from etcd3.utils import to_bytes
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.blocking.watch_stream import WatchStream
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.plan import DeadlineExceeded
 from kvorum.client.results import StrOrBytes
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
 
 log: Final = logging.getLogger(__name__)
 

@@ -12,6 +12,7 @@ from math import inf
 from time import monotonic
 from typing import Any, Final, Self, TypeVar
 
+from kvorum._common.backoff import Backoff
 from kvorum._toolkit.aio.outages import keep_trying
 from kvorum._toolkit.aio.turns import Turn
 from kvorum._toolkit.lowlevel import run_async
@@ -37,7 +38,6 @@ from kvorum.client.errors import convert_error
 from kvorum.client.internal import derive, get_view, manage_resource
 from kvorum.client.plan import Plan
 from kvorum.client.validation import check_callback, check_seconds
-from kvorum.common.backoff import Backoff
 
 T = TypeVar("T")
 

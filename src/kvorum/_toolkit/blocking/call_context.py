@@ -13,6 +13,7 @@ from math import inf
 from time import monotonic, sleep
 from typing import Any, Final, Self, TypeVar
 
+from kvorum._common.backoff import Backoff
 from kvorum._toolkit.blocking.outages import keep_trying
 from kvorum._toolkit.blocking.turns import Turn
 from kvorum._toolkit.lowlevel import run
@@ -38,7 +39,6 @@ from kvorum.client.errors import convert_error
 from kvorum.client.internal import derive, get_view, manage_resource
 from kvorum.client.plan import Plan
 from kvorum.client.validation import check_callback, check_seconds
-from kvorum.common.backoff import Backoff
 
 T = TypeVar("T")
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from kvorum._toolkit.layouts.job_queue import QueueKeys
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client import Delete, Entry, Error, Get, Lease, LeaseLost, OutcomeUnknown, Unavailable
 from kvorum.client.operations import transactions
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.plan import Plan
 from kvorum.client.rpc_methods import KEEP_ALIVE
-from kvorum.pb import etcdserverpb as pb
 
 
 class MayBeFinished(LeaseLost, OutcomeUnknown):

@@ -145,7 +145,7 @@ class JobOperations(QueueOperations):
 
 def _fetch_ages(view: SessionWithOptions, revisions: set[int]) -> Plan[dict[int, float]]:
     """Return the seconds since each revision that the members remember. etcd remembers none."""
-    from kvorum.pb import insightpb  # few programs need it
+    from kvorum._wire.pb import insightpb  # few programs need it
 
     method = RpcMethod("/insightpb.Insight/Writers", insightpb.WritersResponse, retryable=True)
     try:

@@ -11,9 +11,9 @@ from kvorum._toolkit.keys import Folder
 from kvorum._toolkit.layouts.job_queue import QueueKeys, get_run
 from kvorum._toolkit.survey.keys import StoreKeys, iter_keys, read_description
 from kvorum._toolkit.survey.queue_reports import Moment, QueueReport, Survey
+from kvorum._wire.pb import insightpb as pb
+from kvorum._wire.pb.mvccpb import KeyValue
 from kvorum.client.namespace import key_to_bytes, key_to_str
-from kvorum.pb import insightpb as pb
-from kvorum.pb.mvccpb import KeyValue
 
 _MAX_LISTED_KEYS: Final = 1000
 """A longer backlog is counted without looking at each key."""

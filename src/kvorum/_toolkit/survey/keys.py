@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final, Protocol
 
+from kvorum._common.key_ranges import get_prefix_range_end
 from kvorum._toolkit.descriptions import Description, Kind
-from kvorum.common.key_ranges import get_prefix_range_end
-from kvorum.pb.mvccpb import KeyValue
+from kvorum._wire.pb.mvccpb import KeyValue
 
 MAX_KEY_BYTES: Final = 1024
 """A longer key describes nothing, and longer names are truncated."""

@@ -8,12 +8,12 @@ from typing import Final, NamedTuple
 from kvorum._toolkit.descriptions import Description, Kind
 from kvorum._toolkit.layouts.locks import LockKeys, make_lease_key
 from kvorum._toolkit.survey.keys import MAX_KEY_BYTES, StoreKeys, read_description
+from kvorum._wire.pb import insightpb as pb
+from kvorum._wire.pb.mvccpb import KeyValue
 from kvorum.client import Entry
 from kvorum.client.lock_keys import belongs_to_other_name, is_host_and_pid
 from kvorum.client.namespace import key_to_bytes, key_to_str
 from kvorum.client.results import decode_entries
-from kvorum.pb import insightpb as pb
-from kvorum.pb.mvccpb import KeyValue
 
 MAX_NAME_BYTES: Final = 80
 """A longer value is not shown as its key's name. A host name has up to 64 bytes."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvorum.pb import insightpb as pb
+from kvorum._wire.pb import insightpb as pb
 
 
 class Moment(NamedTuple):

@@ -10,7 +10,7 @@ from kvorum._toolkit.layouts.job_queue import QueueKeys
 from kvorum._toolkit.survey import job_queues, task_queues
 from kvorum._toolkit.survey.keys import MAX_KEY_BYTES, StoreKeys
 from kvorum._toolkit.survey.queue_reports import QueueReport, Survey
-from kvorum.pb import insightpb as pb
+from kvorum._wire.pb import insightpb as pb
 
 _DESCRIPTION: Final = re.compile(
     rb"/(?:fence|(?:taken|waiting)/[0-9a-f]{16}[^/]*|state/alive/[0-9a-f]+)\Z"

@@ -24,9 +24,9 @@ from kvorum._toolkit.survey.keys import (
 )
 from kvorum._toolkit.survey.queue_reports import Moment, QueueReport, Survey
 from kvorum._toolkit.task_queue.tickets import FRESH_SUFFIX, SENT_DIGITS, Ticket, get_due_time
+from kvorum._wire.pb import insightpb as pb
+from kvorum._wire.pb.mvccpb import KeyValue
 from kvorum.client.namespace import key_to_bytes, key_to_str
-from kvorum.pb import insightpb as pb
-from kvorum.pb.mvccpb import KeyValue
 
 _SOURCES: Final = (layout.BINDINGS, layout.CLAIMS, layout.FAILURES, layout.QUEUES, layout.STATE)
 """The messages and the results are not among them. The tickets that are set aside and the reports

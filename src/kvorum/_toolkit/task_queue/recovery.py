@@ -13,11 +13,11 @@ from kvorum._toolkit.task_queue.session import Session, log
 from kvorum._toolkit.task_queue.starts import withdraw_start
 from kvorum._toolkit.task_queue.sweeper import return_claims
 from kvorum._toolkit.task_queue.tickets import Ticket
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client import Delete, Entry, Get, LeaseLost, Put
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.plan import Plan
 from kvorum.client.rpc_methods import TIME_TO_LIVE
-from kvorum.pb import etcdserverpb as pb
 
 _COMPARISONS_PER_TTL: Final = 4
 _PAUSE_PER_CLAIM_SECONDS: Final = 0.001

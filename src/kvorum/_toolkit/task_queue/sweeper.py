@@ -9,6 +9,7 @@ from functools import partial
 from math import inf
 from typing import Final, NoReturn
 
+from kvorum._common.clocks import boottime
 from kvorum._toolkit.keys import Folder
 from kvorum._toolkit.layouts.task_queues import (
     ALIVE,
@@ -28,7 +29,6 @@ from kvorum._toolkit.task_queue.tickets import Ticket, get_due_time
 from kvorum.client import CommitResult, Delete, Entry, Get, Key, TxnGuard
 from kvorum.client.errors import Compacted
 from kvorum.client.txn_ops import Scan
-from kvorum.common.clocks import boottime
 
 GRACE_SECONDS = 5.0
 """How long consumers have after an outage to reconnect, and take back their messages."""

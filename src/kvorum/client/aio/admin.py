@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args, overload
 
+from kvorum._common.key_ranges import get_prefix_range_end
+from kvorum._wire.pb import authpb
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client import rpc_methods
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Error, InvalidRequest, Unavailable
@@ -14,9 +17,6 @@ from kvorum.client.results import Member, MemberStatus, Permission, PermissionTy
 from kvorum.client.rpc_methods import RpcMethod
 from kvorum.client.settings import StrPath
 from kvorum.client.validation import check_int, check_str
-from kvorum.common.key_ranges import get_prefix_range_end
-from kvorum.pb import authpb
-from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

@@ -11,6 +11,8 @@ import os
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from kvorum._common.backoff import Backoff
+from kvorum._common.clocks import boottime
 from kvorum.client.aio.keeper import RELEASE_TIMEOUT_SECONDS, release_with_timeout
 from kvorum.client.aio.lock_resource import LockResource, LockSpec
 from kvorum.client.aio.retry_tasks import log
@@ -18,8 +20,6 @@ from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Error
 from kvorum.client.lease import Lock
 from kvorum.client.session import SUPPRESS_TRACING
-from kvorum.common.backoff import Backoff
-from kvorum.common.clocks import boottime
 
 _MIN_RETRY_SECONDS: Final = 0.5
 _MAX_RETRY_SECONDS: Final = 30.0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.aio.keeper import Resource
 from kvorum.client.aio.lease_resource import RETRY_INTERVAL_SECONDS, LeaseResource
 from kvorum.client.aio.retry_tasks import (
@@ -25,7 +26,6 @@ from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.watch import PROGRESS_MARKER
 from kvorum.client.results import Entry, StrOrBytes
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, RANGE
-from kvorum.pb import etcdserverpb as pb
 
 
 class EphemeralKeyResource(Resource["EphemeralKeyResource"]):

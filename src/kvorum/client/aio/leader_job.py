@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final, Self
 
+from kvorum._common.backoff import Backoff
 from kvorum.client.aio.campaign import Campaign, FunctionCall
 from kvorum.client.aio.forms import Form
 from kvorum.client.aio.keeper import RELEASE_TIMEOUT_SECONDS
@@ -37,7 +38,6 @@ from kvorum.client.schedule import MAX_ATTEMPTS, Schedule
 from kvorum.client.session import SUPPRESS_TRACING
 from kvorum.client.txn_ops import Get, Key, Put, TxnOp
 from kvorum.client.validation import check_has_run, check_seconds
-from kvorum.common.backoff import Backoff
 
 _CLOCK_CHECK_INTERVAL: Final = timedelta(minutes=1)
 """The longest single wait for a run. The clock may be set, or the machine may sleep."""

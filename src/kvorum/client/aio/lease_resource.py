@@ -10,6 +10,8 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from kvorum._common.futures import shield
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.aio.keeper import RELEASE_TIMEOUT_SECONDS, DirectResource
 from kvorum.client.aio.retry_tasks import (
     cancel_and_wait,
@@ -30,8 +32,6 @@ from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.plan import Companion, PipelinedCall, Plan, SleepStep
 from kvorum.client.rpc_methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, RpcMethod
 from kvorum.client.validation import check_int
-from kvorum.common.futures import shield
-from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

@@ -15,6 +15,8 @@ from functools import partial
 from time import monotonic
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb.mvccpb import KeyValue
 from kvorum.client.aio.lease_resource import LeaseBackedResource
 from kvorum.client.aio.resource_lifecycle import (
     current_task_or_thread,
@@ -48,8 +50,6 @@ from kvorum.client.results import Entry, StrOrBytes
 from kvorum.client.rpc_methods import LEASE_REVOKE, RANGE, RETRYABLE_TXN
 from kvorum.client.txn_ops import Key
 from kvorum.client.validation import check_seconds
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.mvccpb import KeyValue
 
 T = TypeVar("T")
 

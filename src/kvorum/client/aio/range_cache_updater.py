@@ -8,13 +8,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from kvorum._common.clocks import boottime
 from kvorum.client.aio.keeper import Resource
 from kvorum.client.aio.range_cache import RangeCache
 from kvorum.client.aio.retry_tasks import cancel_and_wait, log, start_background_task
 from kvorum.client.errors import RESTORED_MESSAGE, Error, Restored
 from kvorum.client.results import WatchEvent
 from kvorum.client.validation import check_callback, check_has_run, check_seconds
-from kvorum.common.clocks import boottime
 
 _FRESHNESS_CHECK_SECONDS: Final = 5.0
 """How often to check that the cache is up to date."""

@@ -6,11 +6,11 @@ import os
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from typing import TYPE_CHECKING, Any, Generic
 
+from kvorum._common.clocks import boottime
 from kvorum.client.errors import StaleMirror
 from kvorum.client.namespace import key_to_bytes
 from kvorum.client.results import Entry, V, V_co
 from kvorum.client.validation import check_int, check_seconds
-from kvorum.common.clocks import boottime
 
 if TYPE_CHECKING:
     from kvorum.client.aio.background_runner import BackgroundRunner

@@ -10,15 +10,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Final
 
-from kvorum.bolt.reader import BoltFile
+from kvorum._common.fsync import durable_rename, sync_file
+from kvorum._wire.bolt.reader import BoltFile
+from kvorum._wire.http2.client.calls import StreamCall
+from kvorum._wire.http2.core.grpc_headers import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Unavailable, to_client_error
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.rpc_methods import SNAPSHOT, STATUS
-from kvorum.common.fsync import durable_rename, sync_file
-from kvorum.http2.client.calls import StreamCall
-from kvorum.http2.core.grpc_headers import RpcError
-from kvorum.pb import etcdserverpb as pb
 
 _HASH_BYTES: Final = hashlib.sha256().digest_size
 """The file ends with the SHA-256 hash of everything before it."""

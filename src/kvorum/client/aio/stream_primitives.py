@@ -8,10 +8,10 @@ from contextlib import suppress
 from time import monotonic
 from typing import Final
 
+from kvorum._common.errors import Code
+from kvorum._wire.http2.client.calls import StreamCall as StreamHandle
+from kvorum._wire.http2.core.grpc_headers import RpcError
 from kvorum.client.plan import DeadlineExceeded
-from kvorum.common.errors import Code
-from kvorum.http2.client.calls import StreamCall as StreamHandle
-from kvorum.http2.core.grpc_headers import RpcError
 
 __all__ = [
     "READABLE_AFTER_INTERRUPT",

@@ -13,6 +13,12 @@ from itertools import count
 from time import monotonic
 from typing import Any, Final, TypeVar
 
+from kvorum._common.errors import Code
+from kvorum._common.futures import shield
+from kvorum._wire.http2.client.calls import StreamCall, UnaryCall
+from kvorum._wire.http2.client.channel import Channel
+from kvorum._wire.http2.core.grpc_headers import RpcError
+from kvorum._wire.net.urls import URL
 from kvorum.client.aio.keeper import Keeper, wait_deferring_cancellation
 from kvorum.client.plan import (
     KEEP_STREAM_OPEN,
@@ -26,12 +32,6 @@ from kvorum.client.plan import (
 )
 from kvorum.client.rpc_methods import TXN
 from kvorum.client.session import SharedConnectionState, format_unclosed_warning
-from kvorum.common.errors import Code
-from kvorum.common.futures import shield
-from kvorum.http2.client.calls import StreamCall, UnaryCall
-from kvorum.http2.client.channel import Channel
-from kvorum.http2.core.grpc_headers import RpcError
-from kvorum.net.urls import URL
 
 T = TypeVar("T")
 

@@ -16,12 +16,12 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar
 
+from kvorum._common import exit_hooks
+from kvorum._common.per_process import PerProcess
 from kvorum.client.aio.keeper import OWNER_POLL_SECONDS
 from kvorum.client.aio.transport import Transport
 from kvorum.client.blocking import gevent_support
 from kvorum.client.session import SharedConnectionState
-from kvorum.common import exit_hooks
-from kvorum.common.per_process import PerProcess
 
 T = TypeVar("T")
 

@@ -22,6 +22,7 @@ from typing import (
     overload,
 )
 
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.blocking.admin import Auth, Cluster
 from kvorum.client.blocking.forms import Form
 from kvorum.client.blocking.transport import Transport
@@ -46,7 +47,6 @@ from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, StrPath, resolve_settings
 from kvorum.client.txn_ops import Delete, Key, Put, TxnOp
 from kvorum.client.validation import check_has_run
-from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from ssl import SSLContext

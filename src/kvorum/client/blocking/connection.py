@@ -11,10 +11,8 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.client.plan import DeadlineExceeded, OverlappedWork, PipelinedCall, RpcAttemptStep
-from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS
-from kvorum.common.status_codes import Code
-from kvorum.http2.client.connection import (
+from kvorum._common.status_codes import Code
+from kvorum._wire.http2.client.connection import (
     NO_RESPONSE_MESSAGE,
     ClientCall,
     ClientConnection,
@@ -22,19 +20,21 @@ from kvorum.http2.client.connection import (
     explain_handshake_failure,
     format_connect_error,
 )
-from kvorum.http2.core.grpc_headers import RpcError
-from kvorum.http2.core.limits import Limits
-from kvorum.net.keepalive import enable_tcp_keepalive
-from kvorum.net.lookup import describe_timeout, resolve_host
-from kvorum.net.unix_sockets import shorten_socket_path
-from kvorum.net.urls import (
+from kvorum._wire.http2.core.grpc_headers import RpcError
+from kvorum._wire.http2.core.limits import Limits
+from kvorum._wire.net.keepalive import enable_tcp_keepalive
+from kvorum._wire.net.lookup import describe_timeout, resolve_host
+from kvorum._wire.net.unix_sockets import shorten_socket_path
+from kvorum._wire.net.urls import (
     HAPPY_EYEBALLS_DELAY_SECONDS,
     NO_UNIX_SOCKETS_MESSAGE,
     URL,
 )
+from kvorum.client.plan import DeadlineExceeded, OverlappedWork, PipelinedCall, RpcAttemptStep
+from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS
 
 if TYPE_CHECKING:
-    from kvorum.net.tls_credentials import TlsCredentials
+    from kvorum._wire.net.tls_credentials import TlsCredentials
 
 _KEEPALIVE_CHECK_SECONDS: Final = 1.0
 """Seconds between checks whether the server of a streaming call still responds."""

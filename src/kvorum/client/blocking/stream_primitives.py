@@ -6,10 +6,10 @@ from collections import deque
 from threading import Event as Flag
 from typing import Final
 
+from kvorum._common.status_codes import Code
+from kvorum._wire.http2.core.grpc_headers import RpcError
 from kvorum.client.blocking.connection import Connection, ConnectionClosedError
 from kvorum.client.plan import DeadlineExceeded, RpcAttemptStep
-from kvorum.common.status_codes import Code
-from kvorum.http2.core.grpc_headers import RpcError
 
 __all__ = [
     "READABLE_AFTER_INTERRUPT",

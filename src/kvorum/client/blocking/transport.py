@@ -13,6 +13,10 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
 
+from kvorum._common.status_codes import Code
+from kvorum._wire.http2.core.grpc_headers import RpcError
+from kvorum._wire.net.lookup import keep_for_retry
+from kvorum._wire.net.urls import URL
 from kvorum.client.blocking.connection import Connection
 from kvorum.client.blocking.stream_primitives import StreamingCall
 from kvorum.client.plan import (
@@ -25,10 +29,6 @@ from kvorum.client.plan import (
     SleepStep,
 )
 from kvorum.client.session import SharedConnectionState, format_unclosed_warning
-from kvorum.common.status_codes import Code
-from kvorum.http2.core.grpc_headers import RpcError
-from kvorum.net.lookup import keep_for_retry
-from kvorum.net.urls import URL
 
 if TYPE_CHECKING:
     from kvorum.client.blocking.background_runner import BackgroundRunner

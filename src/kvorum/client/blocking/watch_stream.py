@@ -13,6 +13,7 @@ from itertools import chain, repeat
 from time import monotonic
 from typing import Final
 
+from kvorum._wire.http2.core.grpc_headers import RpcError
 from kvorum.client.blocking.stream_primitives import (
     READABLE_AFTER_INTERRUPT,
     Flag,
@@ -35,7 +36,6 @@ from kvorum.client.operations.watch import (
 from kvorum.client.plan import DeadlineExceeded
 from kvorum.client.results import WatchEvent
 from kvorum.client.timeline import Timeline
-from kvorum.http2.core.grpc_headers import RpcError
 
 log: Final = logging.getLogger("kvorum.client")
 

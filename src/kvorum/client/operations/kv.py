@@ -7,6 +7,8 @@ from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 from kvorum.client.errors import (
     RESTORED_MESSAGE,
     AccessDenied,
@@ -27,14 +29,12 @@ from kvorum.client.results import Entry, StrOrBytes, decode_entries, decode_reco
 from kvorum.client.rpc_methods import PUT, RANGE, RETRYABLE_PUT, RpcMethod
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.validation import check_int, check_seconds
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
+    from kvorum._common.record_memory import Record
     from kvorum.client.lease import Lease
-    from kvorum.common.record_memory import Record
 
 M = TypeVar("M")
 

@@ -9,6 +9,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.errors import Error, InvalidRequest
 from kvorum.client.operations.batches import MAX_TXN_OPS, Batches, is_oversized
 from kvorum.client.operations.kv import SessionWithOptions
@@ -16,7 +17,6 @@ from kvorum.client.operations.shared_leases import resolve_lease_id
 from kvorum.client.plan import OverlappedWork, Plan
 from kvorum.client.results import StrOrBytes
 from kvorum.client.rpc_methods import STATUS, TXN
-from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from kvorum.client.lease import Lease

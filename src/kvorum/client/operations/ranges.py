@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb.mvccpb import KeyValue
 from kvorum.client.namespace import RequestRange
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.plan import Companion, OverlappedWork, Plan
 from kvorum.client.results import Entry
 from kvorum.client.rpc_methods import RANGE, RpcMethod
 from kvorum.client.validation import check_int
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.mvccpb import KeyValue
 
 _FIRST_PAGE_KEYS: Final = 64
 _PAGE_KEYS: Final = 1000

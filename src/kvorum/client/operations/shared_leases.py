@@ -14,14 +14,14 @@ from secrets import randbits
 from time import time
 from typing import Any, Final, TypeAlias
 
+from kvorum._common.clocks import boottime
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.errors import InvalidRequest, LeaseLost
 from kvorum.client.lease import Lease
 from kvorum.client.plan import Plan
 from kvorum.client.rpc_methods import LEASE_GRANT, TIME_TO_LIVE
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.validation import INT64_MAX, INT64_MIN, check_int
-from kvorum.common.clocks import boottime
-from kvorum.pb import etcdserverpb as pb
 
 _MAX_KEYS_PER_LEASE: Final = 1000
 """Keys per lease, as in Kubernetes, because a member deletes them all at once."""

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from time import monotonic
 from typing import Any, Final, Protocol, TypeAlias
 
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.backoff import make_conflict_backoff
 from kvorum.client.errors import LeaseLost, WaitTimeout
 from kvorum.client.lease import Lock
@@ -21,7 +22,6 @@ from kvorum.client.plan import Plan, SleepStep
 from kvorum.client.results import CommitResult, Entry
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, TXN, RpcMethod
 from kvorum.client.txn_ops import Condition, Delete, Get, Put, RangeCondition, Scan, Touch, TxnOp
-from kvorum.pb import etcdserverpb as pb
 
 
 class HasEntry(Protocol):

@@ -9,6 +9,9 @@ from enum import Enum
 from time import monotonic
 from typing import Any, Final, TypeAlias, TypeVar
 
+from kvorum._common.errors import MemoryBudgetExhausted
+from kvorum._wire.http2.core.grpc_headers import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.errors import (
     INVALID_TOKEN_MESSAGES,
     RESTORED_MESSAGE,
@@ -30,9 +33,6 @@ from kvorum.client.session import OpenStream
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS
 from kvorum.client.timeline import Timeline
 from kvorum.client.validation import INT64_MAX, check_int
-from kvorum.common.errors import MemoryBudgetExhausted
-from kvorum.http2.core.grpc_headers import RpcError
-from kvorum.pb import etcdserverpb as pb
 
 T = TypeVar("T")
 

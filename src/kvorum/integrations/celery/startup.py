@@ -10,7 +10,7 @@ from typing import Any
 
 from celery import Celery, signals
 
-from kvorum.common.member_env_file import DIR_ENV_VAR
+from kvorum._common.member_env_file import DIR_ENV_VAR
 from kvorum.integrations.celery import accepted_work
 from kvorum.integrations.celery.backend.results import parse_expiry
 from kvorum.integrations.celery.beat import database_election

@@ -9,11 +9,11 @@ from math import ceil
 from secrets import token_bytes
 from typing import Any, Final, NamedTuple
 
+from kvorum._common.stored_formats import DJANGO_CACHE
 from kvorum._toolkit import large_values
 from kvorum._toolkit.cache_space import Footprint, Kind
 from kvorum._toolkit.lowlevel import LaterFormat
 from kvorum.client import InvalidValue
-from kvorum.common.stored_formats import DJANGO_CACHE
 
 _VERSION: Final = DJANGO_CACHE.version
 _WRITE_ID_BYTES: Final = 8

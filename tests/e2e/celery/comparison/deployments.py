@@ -20,13 +20,13 @@ from celery import Celery
 from redis import ConnectionError as RedisConnectionError
 from redis import Redis
 
+from harness.free_ports import free_port
+from harness.polling import HANG_SECONDS, WaitTimeoutError, wait_for
 from kvorum import Client, embed
 from kvorum._toolkit.layouts import task_queues
 from kvorum.integrations.celery import configure
 from tests.e2e.celery.comparison.cases import PROCESS_POOLS, ROLES, SETTINGS, Case
 from tests.e2e.local.stores import Machine
-from tests.harness.free_ports import free_port
-from tests.harness.polling import HANG_SECONDS, WaitTimeoutError, wait_for
 
 _BATCH_SIZE: Final = 40
 """Celery takes seconds to notice that a process has died, so many cases share that wait."""

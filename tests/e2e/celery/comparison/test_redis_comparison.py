@@ -19,6 +19,7 @@ from typing import Final
 import celery
 import pytest
 
+from harness.prerequisites import skip_unless
 from tests.e2e.celery.comparison.cases import POOLS, SETTINGS, Case, list_cases
 from tests.e2e.celery.comparison.deployments import run_cases
 from tests.e2e.celery.comparison.differences import (
@@ -27,7 +28,6 @@ from tests.e2e.celery.comparison.differences import (
     list_faults,
     list_outdated_reasons,
 )
-from tests.harness.prerequisites import skip_unless
 
 PATTERN: Final = os.environ.get("ENDINGS") or "*"
 AVAILABLE_POOLS: Final = [pool for pool in POOLS if pool != "spawn" or celery.VERSION >= (5, 7)]

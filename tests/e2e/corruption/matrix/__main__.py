@@ -9,11 +9,11 @@ from collections import Counter
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from multiprocessing import get_context
 
+from harness.etcd37_build import ensure_etcd37
+from harness.porcupine import build_porcupine
+from harness.random_seeds import get_session_seed
 from tests.e2e.corruption.matrix.case_runner import FAILED_OUTCOME, run_and_report_case
 from tests.e2e.corruption.matrix.pairwise_cases import CorruptionCase, select_pairwise_cases
-from tests.harness.etcd37_build import ensure_etcd37
-from tests.harness.porcupine import build_porcupine
-from tests.harness.random_seeds import get_session_seed
 
 
 def main() -> int:

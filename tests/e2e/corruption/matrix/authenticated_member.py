@@ -12,10 +12,8 @@ from typing import Any, NamedTuple
 import grpc
 import yaml
 
-from kvorum.provisioning.member_dir import MemberDir
-from kvorum.testing.watch_guarantees import Watch
-from tests.harness.free_ports import find_free_port_pair
-from tests.harness.grpc_client import (
+from harness.free_ports import find_free_port_pair
+from harness.grpc_client import (
     AUTHENTICATE,
     RANGE,
     STATUS,
@@ -23,9 +21,11 @@ from tests.harness.grpc_client import (
     RpcFailedError,
     RpcMethod,
 )
-from tests.harness.member_process import KVORUM_BINARY, MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.watch_recorder import read_watch
+from harness.member_process import KVORUM_BINARY, MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
+from harness.watch_recorder import read_watch
+from kvorum._hosting.provisioning.member_dir import MemberDir
+from kvorum.testing.watch_guarantees import Watch
 
 _TOKEN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth store is old")
 

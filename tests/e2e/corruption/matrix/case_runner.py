@@ -16,12 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.backend.integrity_check import CRASH_EXIT_CODES
-from tests.e2e.corruption.matrix import file_corruption
-from tests.e2e.corruption.matrix.authenticated_member import AuthenticatedMember
-from tests.e2e.corruption.matrix.cluster_builder import MatrixCluster
-from tests.e2e.corruption.matrix.pairwise_cases import CorruptionCase
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     MEMBER_ADD,
     MEMBER_LIST,
     MEMBER_REMOVE,
@@ -30,11 +25,16 @@ from tests.harness.grpc_client import (
     STATUS,
     RpcFailedError,
 )
-from tests.harness.operator_advice import REPLACEMENT_PATTERN, run_suggested_command
-from tests.harness.polling import WaitTimeoutError, wait_for
-from tests.harness.porcupine import require_porcupine
-from tests.harness.process_cluster import format_initial_cluster
-from tests.harness.wal_corruption import copy_sparse_directory
+from harness.operator_advice import REPLACEMENT_PATTERN, run_suggested_command
+from harness.polling import WaitTimeoutError, wait_for
+from harness.porcupine import require_porcupine
+from harness.process_cluster import format_initial_cluster
+from harness.wal_corruption import copy_sparse_directory
+from kvorum._member.backend.integrity_check import CRASH_EXIT_CODES
+from tests.e2e.corruption.matrix import file_corruption
+from tests.e2e.corruption.matrix.authenticated_member import AuthenticatedMember
+from tests.e2e.corruption.matrix.cluster_builder import MatrixCluster
+from tests.e2e.corruption.matrix.pairwise_cases import CorruptionCase
 
 RECOVERY_TIMEOUT_SECONDS = 150.0
 """The time limit for recovery. It allows a repair to time out twice, after waiting 20 seconds for

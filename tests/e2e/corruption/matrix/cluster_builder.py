@@ -8,14 +8,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from kvorum.member.wal.encoder import SEGMENT_SIZE
-from kvorum.pb import etcdserverpb as pb
-from kvorum.provisioning.member_dir import MemberDir
-from tests.e2e.corruption.matrix.authenticated_member import AdminCredentials, AuthenticatedMember
-from tests.e2e.corruption.matrix.pairwise_cases import CorruptionCase
-from tests.e2e.corruption.matrix.workload import LOW_SNAPSHOT_COUNT, VerifyingWorkload
-from tests.harness.forkserver import ProcessResult, run_cli_tool
-from tests.harness.grpc_client import (
+from harness.forkserver import ProcessResult, run_cli_tool
+from harness.grpc_client import (
     MEMBER_ADD,
     MEMBER_LIST,
     MEMBER_PROMOTE,
@@ -25,9 +19,15 @@ from tests.harness.grpc_client import (
     TXN,
     RpcFailedError,
 )
-from tests.harness.member_process import KVORUM_BINARY
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import format_initial_cluster
+from harness.member_process import KVORUM_BINARY
+from harness.polling import wait_for
+from harness.process_cluster import format_initial_cluster
+from kvorum._hosting.provisioning.member_dir import MemberDir
+from kvorum._member.wal.encoder import SEGMENT_SIZE
+from kvorum._wire.pb import etcdserverpb as pb
+from tests.e2e.corruption.matrix.authenticated_member import AdminCredentials, AuthenticatedMember
+from tests.e2e.corruption.matrix.pairwise_cases import CorruptionCase
+from tests.e2e.corruption.matrix.workload import LOW_SNAPSHOT_COUNT, VerifyingWorkload
 
 
 class MatrixCluster:

@@ -8,10 +8,10 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-from kvorum.member.backend.lmdb_pages import open_pages
+from harness.wal_corruption import copy_sparse_directory
+from harness.wal_frames import read_wal_frames
+from kvorum._member.backend.lmdb_pages import open_pages
 from tests.e2e.corruption.matrix.pairwise_cases import TARGET_FILES
-from tests.harness.wal_corruption import copy_sparse_directory
-from tests.harness.wal_frames import read_wal_frames
 
 PAGE_BYTES = 4096
 _FILE_GLOBS = {

@@ -8,11 +8,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+from harness.grpc_client import RANGE, TXN, RpcFailedError
+from harness.history import History, convert_state
 from kvorum.testing.history import Get, Txn
 from sim import history_proto_conversion
 from tests.e2e.corruption.matrix.authenticated_member import AuthenticatedMember
-from tests.harness.grpc_client import RANGE, TXN, RpcFailedError
-from tests.harness.history import History, convert_state
 
 
 class HistoryRecorder:

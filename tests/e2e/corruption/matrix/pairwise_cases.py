@@ -7,7 +7,7 @@ import random
 from itertools import combinations, product
 from typing import Final, NamedTuple
 
-from kvorum.member.backend import Bucket, bucket_checksums
+from kvorum._member.backend import Bucket, bucket_checksums
 
 PAGE_CORRUPTIONS: Final = ("flipped-bit", "zeroed-page", "older-page")
 FILE_CORRUPTIONS: Final = ("missing", "empty", "truncated", "older-file")

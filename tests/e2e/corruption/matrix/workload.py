@@ -12,13 +12,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.errors import CorruptRecord
-from kvorum.pb import authpb
-from kvorum.pb import etcdserverpb as pb
-from kvorum.testing.history import Compare, Get, Put, Txn
-from tests.e2e.corruption.matrix.authenticated_member import AuthenticatedMember
-from tests.e2e.corruption.matrix.history_recorder import HistoryRecorder
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     ALARM,
     AUTH_ENABLE,
     COMPACT,
@@ -32,6 +26,12 @@ from tests.harness.grpc_client import (
     RpcFailedError,
     make_rpc_method,
 )
+from kvorum._common.errors import CorruptRecord
+from kvorum._wire.pb import authpb
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum.testing.history import Compare, Get, Put, Txn
+from tests.e2e.corruption.matrix.authenticated_member import AuthenticatedMember
+from tests.e2e.corruption.matrix.history_recorder import HistoryRecorder
 
 USER_ADD, USER_DELETE, USER_GET, USER_LIST, USER_GRANT, ROLE_ADD, ROLE_GET, ROLE_GRANT = (
     make_rpc_method("Auth", name, f"Auth{name}")

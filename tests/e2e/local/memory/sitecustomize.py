@@ -37,9 +37,9 @@ def plant_in_reader(name):
 
 
 def plant_in_member(name):
-    from kvorum.local_store import lease_monitor
-    from kvorum.local_store.record_publisher import RecordPublisher
-    from kvorum.member.mvcc.kv_codec import encode_tombstone
+    from kvorum._hosting.local_store import lease_monitor
+    from kvorum._hosting.local_store.record_publisher import RecordPublisher
+    from kvorum._member.mvcc.kv_codec import encode_tombstone
 
     on_applied, vouch_until = RecordPublisher.on_applied, RecordPublisher.vouch_until
 
@@ -69,4 +69,6 @@ def plant_in_member(name):
 
 if bug := os.environ.get("TEST_MEMORY_BUG"):
     with open("/proc/self/cmdline") as command:
-        (plant_in_member if "kvorum.local_store" in command.read() else plant_in_reader)(bug)
+        (plant_in_member if "kvorum._hosting.local_store" in command.read() else plant_in_reader)(
+            bug
+        )

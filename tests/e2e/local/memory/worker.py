@@ -13,7 +13,7 @@ from itertools import cycle
 from probes import record_requests, summarize
 
 from kvorum import Delete, Error, Get, InvalidRequest, Put, embed
-from kvorum.common.clocks import boottime
+from kvorum._common.clocks import boottime
 
 PLAIN = ["a", "b", "c", "d"]
 BULK = [f"bulk/{number:04}" for number in range(1100)]

@@ -27,12 +27,12 @@ time.time = lambda: _time() + sum(struct.unpack("dd", _offsets))
 def plant_bug(name):
     import asyncio
 
+    from kvorum._common.clocks import boottime
+    from kvorum._hosting.local_store import deadline_file, lease_deadlines, lease_monitor
+    from kvorum._member.server.consensus.proposer import Proposer
     from kvorum.client import lease_holder, session
     from kvorum.client.aio.transport import Transport
-    from kvorum.common.clocks import boottime
-    from kvorum.embed.app.supervisor import MemberSupervisor
-    from kvorum.local_store import deadline_file, lease_deadlines, lease_monitor
-    from kvorum.member.server.consensus.proposer import Proposer
+    from kvorum.embed.supervisor import MemberSupervisor
 
     holder, monitor = lease_holder.LeaseHolder, lease_monitor.LeaseMonitor
     flock = fcntl.flock

@@ -21,12 +21,12 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from tests.harness.forkserver import ForkedProcess, get_fork_server
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.process_cluster import start_members, wait_for_storage_version
-from tests.harness.server_binaries import EtcdBinaries
+from harness.forkserver import ForkedProcess, get_fork_server
+from harness.free_ports import free_port
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
+from harness.process_cluster import start_members, wait_for_storage_version
+from harness.server_binaries import EtcdBinaries
 
 TIMEOUT_SECONDS = 20.0
 FAST_SERVER_FLAGS = ("--log-level=error", "--unsafe-no-fsync", "--bcrypt-cost=4")

@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
+from harness.free_ports import free_port
+from harness.member_process import KVORUM_BINARY, MemberFactory
+from harness.polling import wait_for
+from harness.server_binaries import EtcdBinaries
 from kvorum import Client
-from kvorum.provisioning.admin_access import AdminConnectionSettings
-from kvorum.sidecar.insight.cached_result import CACHE_TTL_SECONDS
+from kvorum._hosting.provisioning.admin_access import AdminConnectionSettings
+from kvorum._operations.sidecar.insight.cached_result import CACHE_TTL_SECONDS
 from kvorum.testing import Cluster
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import KVORUM_BINARY, MemberFactory
-from tests.harness.polling import wait_for
-from tests.harness.server_binaries import EtcdBinaries
 from tests.integration.cli.ctl.etcdctl_comparison import FAST_SERVER_FLAGS, run_kvorumctl
 
 pytestmark = pytest.mark.realtime

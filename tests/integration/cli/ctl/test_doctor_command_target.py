@@ -9,13 +9,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from harness.polling import wait_for
 from kvorum import embed
-from kvorum.cli.ctl.doctor.command_target import add_target_to_commands
-from kvorum.cli.ctl.local_member_defaults import OTHER_MEMBERS_KEY
-from kvorum.pb import insightpb as pb
+from kvorum._cli.ctl.doctor.command_target import add_target_to_commands
+from kvorum._cli.ctl.local_member_defaults import OTHER_MEMBERS_KEY
+from kvorum._wire.pb import insightpb as pb
 from kvorum.testing import Factory
 from tests.e2e.ui.user_shell import AWKWARD, UserShell
-from tests.harness.polling import wait_for
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
 

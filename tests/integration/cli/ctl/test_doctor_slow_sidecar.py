@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.process_cluster import start_cluster
 from kvorum import embed
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
-from tests.harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import start_cluster
 from tests.integration.cli.ctl.etcdctl_comparison import run_kvorumctl
 
 pytestmark = [pytest.mark.realtime, pytest.mark.slow]
@@ -29,7 +29,7 @@ def find_sidecar(directory: Path) -> int | None:
     """Return the sidecar of the server that has mapped a file in ``directory``."""
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            if b"kvorum.sidecar" in (process / "cmdline").read_bytes():
+            if b"kvorum._operations.sidecar" in (process / "cmdline").read_bytes():
                 parent = (process / "status").read_text().partition("PPid:")[2].split()[0]
                 if f"{directory.resolve()}/" in Path("/proc", parent, "maps").read_text():
                     return int(process.name)

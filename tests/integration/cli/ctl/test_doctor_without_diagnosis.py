@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.provisioning.admin_access import AdminConnectionSettings
-from tests.harness.free_ports import free_port
+from harness.free_ports import free_port
+from kvorum._hosting.provisioning.admin_access import AdminConnectionSettings
 from tests.integration.cli.ctl.etcdctl_comparison import run_kvorumctl
 
 pytestmark = pytest.mark.realtime

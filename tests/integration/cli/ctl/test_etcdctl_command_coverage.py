@@ -7,11 +7,11 @@ import subprocess
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from kvorum.cli.ctl.command_definitions import ROOT_COMMAND
-from kvorum.cli.framework.argparser import HELP_FLAG, Command, Flag
-from kvorum.cli.framework.helptext import format_flag_help
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.server_binaries import EtcdBinaries
+from harness.polling import HANG_SECONDS
+from harness.server_binaries import EtcdBinaries
+from kvorum._cli.ctl.command_definitions import ROOT_COMMAND
+from kvorum._cli.framework.argparser import HELP_FLAG, Command, Flag
+from kvorum._cli.framework.helptext import format_flag_help
 
 _COMMAND_PATTERN = re.compile(r"^  ([a-z][\w-]*) +\S", re.MULTILINE)
 _FLAG_PATTERN = re.compile(

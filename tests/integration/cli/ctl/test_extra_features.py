@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from kvorum.cli.ctl import import_file, perf_check
-from kvorum.cli.ctl.key_tree import format_key_tree
-from kvorum.cli.ctl.main import main
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.server_binaries import EtcdBinaries
+from harness.member_process import MemberFactory, MemberProcess
+from harness.server_binaries import EtcdBinaries
+from kvorum._cli.ctl import import_file, perf_check
+from kvorum._cli.ctl.key_tree import format_key_tree
+from kvorum._cli.ctl.main import main
 from tests.integration.cli.ctl.etcdctl_comparison import (
     FAST_SERVER_FLAGS,
     KVORUMCTL_COMMAND,
@@ -348,12 +348,12 @@ def test_short_commands_import_only_required_modules(
     args = ("--endpoints", server.endpoint, *command.split())
     output = subprocess.check_output([sys.executable, "-c", LIST_LOADED_MODULES, *args], text=True)
     loaded = set(output.splitlines()[-1].split())
-    assert "kvorum.cli.ctl.connection" in loaded
+    assert "kvorum._cli.ctl.connection" in loaded
     slow_imports = {
         *("argparse", "asyncio", "calendar", "dataclasses", "hpack.hpack", "json", "logging"),
         *("datetime", "pathlib", "random", "ssl", "subprocess", "yaml"),
-        *("kvorum.common.errors", "kvorum.provisioning"),
+        *("kvorum._common.errors", "kvorum._hosting.provisioning"),
     }
     assert not loaded & slow_imports
-    ctl_modules = {name for name in loaded if name.startswith("kvorum.cli.ctl.")}
+    ctl_modules = {name for name in loaded if name.startswith("kvorum._cli.ctl.")}
     assert len(ctl_modules) <= 8, ctl_modules

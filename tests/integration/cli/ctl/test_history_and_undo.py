@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.ctl.history import KeyHistoryEvent, format_history
-from kvorum.cli.ctl.undo import diff_key_values
-from kvorum.pb import insightpb, mvccpb
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.server_binaries import EtcdBinaries
+from harness.member_process import MemberFactory, MemberProcess
+from harness.server_binaries import EtcdBinaries
+from kvorum._cli.ctl.history import KeyHistoryEvent, format_history
+from kvorum._cli.ctl.undo import diff_key_values
+from kvorum._wire.pb import insightpb, mvccpb
 from tests.integration.cli.ctl.etcdctl_comparison import (
     FAST_SERVER_FLAGS,
     KVORUMCTL_COMMAND,

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.ctl.main import main
+from kvorum._cli.ctl.main import main
 
 
 @pytest.fixture(autouse=True)

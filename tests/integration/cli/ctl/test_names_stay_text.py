@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberFactory, MemberProcess
+from harness.free_ports import free_port
+from harness.member_process import MemberFactory, MemberProcess
 from tests.integration.cli.ctl.etcdctl_comparison import (
     FAST_SERVER_FLAGS,
     run_in_terminal,

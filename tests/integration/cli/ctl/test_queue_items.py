@@ -13,18 +13,18 @@ from typing import Any
 
 import pytest
 
-from kvorum import Client, Delete, Put
-from kvorum._toolkit.task_queue.messages import Message
-from kvorum._toolkit.task_queue.publisher import Publisher
-from kvorum.cli.ctl.main import main
-from kvorum.recipes import Queue
-from kvorum.testing import Factory, Member
-from tests.harness.member_process import MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.server_fixtures import (  # noqa: F401 - fixtures
+from harness.member_process import MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
+from harness.server_fixtures import (  # noqa: F401 - fixtures
     shared_server_etcd35,
     shared_server_factory,
 )
+from kvorum import Client, Delete, Put
+from kvorum._cli.ctl.main import main
+from kvorum._toolkit.task_queue.messages import Message
+from kvorum._toolkit.task_queue.publisher import Publisher
+from kvorum.recipes import Queue
+from kvorum.testing import Factory, Member
 
 pytestmark = pytest.mark.realtime
 
@@ -162,7 +162,7 @@ def test_celery_is_not_imported(db: Client, member: Member) -> None:
     send(db, "celery/", "plain", "a")
     program = (
         "import sys; sys.modules['celery'] = sys.modules['kombu'] = None;"
-        "from kvorum.cli.ctl.main import main; sys.exit(main())"
+        "from kvorum._cli.ctl.main import main; sys.exit(main())"
     )
     arguments = f"--endpoints={member.url}", "queues", "plain", "--list"
     assert b"mail" in subprocess.check_output([sys.executable, "-c", program, *arguments])

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.server_binaries import EtcdBinaries
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.server_binaries import EtcdBinaries
 from tests.integration.cli.ctl.etcdctl_comparison import (
     FAST_SERVER_FLAGS,
     CommandResult,

@@ -9,16 +9,16 @@ from collections.abc import Awaitable
 
 import pytest
 
-from kvorum.cli.ctl import srv_discovery
-from kvorum.cli.ctl.command_definitions import ROOT_COMMAND
-from kvorum.cli.framework.argparser import parse_command_line
-from kvorum.cli.framework.errors import CommandError
-from kvorum.member.bootstrap.dns_resolver import DnsLookupError, SrvRecord
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.process_cluster import start_cluster
-from tests.harness.server_binaries import EtcdBinaries
+from harness.certificates import CertificateAuthority
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
+from harness.process_cluster import start_cluster
+from harness.server_binaries import EtcdBinaries
+from kvorum._cli.ctl import srv_discovery
+from kvorum._cli.ctl.command_definitions import ROOT_COMMAND
+from kvorum._cli.framework.argparser import parse_command_line
+from kvorum._cli.framework.errors import CommandError
+from kvorum._member.bootstrap.dns_resolver import DnsLookupError, SrvRecord
 from tests.integration.cli.ctl.etcdctl_comparison import (
     FAST_SERVER_FLAGS,
     CommandResult,

@@ -16,15 +16,15 @@ from urllib.request import urlopen
 
 import pytest
 
-from kvorum.cli.server import main
-from kvorum.config.server_config import get_settings_by_flag
-from kvorum.daemon import process_setup, startup
+from harness.failpoint_client import FailpointClient
+from harness.free_ports import free_port
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
+from harness.server_binaries import EtcdBinaries
+from kvorum._cli.server import main
+from kvorum._hosting.daemon import process_setup, startup
+from kvorum._member.config.server_config import get_settings_by_flag
 from kvorum.version import ETCD_VERSION, VERSION
-from tests.harness.failpoint_client import FailpointClient
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.server_binaries import EtcdBinaries
 
 MINIMAL_ENV = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
 
@@ -74,15 +74,15 @@ def test_version_output_has_etcd_format(kvorum: Path, tmp_path: Path) -> None:
 @pytest.mark.realtime
 def test_version_imports_few_modules(tmp_path: Path) -> None:
     code = (
-        "import sys; from kvorum.cli.server.main import main; main(['--version']); "
+        "import sys; from kvorum._cli.server.main import main; main(['--version']); "
         "print([name for name in sys.modules if name.startswith(('kvorum.', 'asyncio'))])"
     )
     result = run_program(Path(sys.executable), "-c", code, cwd=tmp_path)
     assert result.stdout.splitlines()[-1] == (
         "['kvorum.server_install_check', 'kvorum.compiled_modules', 'kvorum.version', "
-        "'kvorum.cli', 'kvorum.cli.server', "
-        "'kvorum.common', 'kvorum.common.stdio', 'kvorum.cli.server.main', "
-        "'kvorum.common.buildinfo']"
+        "'kvorum._cli', 'kvorum._cli.server', "
+        "'kvorum._common', 'kvorum._common.stdio', 'kvorum._cli.server.main', "
+        "'kvorum._common.buildinfo']"
     )
 
 
@@ -103,7 +103,7 @@ def test_closed_standard_descriptors_are_not_reused(tmp_path: Path) -> None:
     """If the server starts with stderr closed, a file that it opens later must not get descriptor
     2. Otherwise, error output would be written into that file."""
     code = (
-        "import os, sys; from kvorum.cli.server.main import main; main(['--version']); "
+        "import os, sys; from kvorum._cli.server.main import main; main(['--version']); "
         "sys.exit(os.open(os.devnull, os.O_RDONLY))"
     )
     result = run_program(
@@ -207,7 +207,7 @@ def test_exit_code_matches_etcd(
 def run_server_subprocess(args: list[str]) -> int:
     """Run the server in a subprocess, and return its exit code. Use this for errors that the server
     detects only after it has changed process-wide state."""
-    command = [sys.executable, "-m", "kvorum.cli.server.main", *args]
+    command = [sys.executable, "-m", "kvorum._cli.server.main", *args]
     result = subprocess.run(command, capture_output=True, text=True, check=False, env=MINIMAL_ENV)
     sys.stderr.write(result.stderr)
     sys.stderr.flush()
@@ -238,7 +238,7 @@ def test_invalid_failpoint_settings_are_rejected(
 
 @pytest.mark.realtime
 def test_server_refuses_to_run_without_assertions(tmp_path: Path) -> None:
-    result = run_program(Path(sys.executable), "-O", "-m", "kvorum.cli.server.main", cwd=tmp_path)
+    result = run_program(Path(sys.executable), "-O", "-m", "kvorum._cli.server.main", cwd=tmp_path)
     assert result.returncode == 1
     assert "will not run under python -O" in result.stderr
     assert list(tmp_path.iterdir()) == []

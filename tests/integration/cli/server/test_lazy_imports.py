@@ -10,14 +10,14 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 MEMBER_SCRIPT = """
 import asyncio
 import sys
 
-from kvorum.config import make_config
-from kvorum.embed.member import Member
+from kvorum._member.config import make_config
+from kvorum._hosting.assembly.member import Member
 
 ANY = "http://127.0.0.1:0"
 
@@ -41,28 +41,28 @@ LAZY_MODULES = (
     "html",
     "http",
     "jwt",
-    "kvorum.member.api.gateway.gateway",
-    "kvorum.member.api.http.pprof_handlers",
-    "kvorum.member.api.profiles",
-    "kvorum.member.api.rpc.auth",
-    "kvorum.member.api.rpc.cluster",
-    "kvorum.member.api.rpc.election",
-    "kvorum.member.api.rpc.insight",
-    "kvorum.member.api.rpc.lock",
-    "kvorum.member.api.rpc.maintenance",
-    "kvorum.member.api.rpc.lock_queue",
-    "kvorum.member.api.rpc.snapshot",
-    "kvorum.member.api.rpc.tracing",
-    "kvorum.sidecar.backup",
-    "kvorum.member.auth.jwt",
+    "kvorum._member.api.gateway.gateway",
+    "kvorum._member.api.http.pprof_handlers",
+    "kvorum._member.api.profiles",
+    "kvorum._member.api.rpc.auth",
+    "kvorum._member.api.rpc.cluster",
+    "kvorum._member.api.rpc.election",
+    "kvorum._member.api.rpc.insight",
+    "kvorum._member.api.rpc.lock",
+    "kvorum._member.api.rpc.maintenance",
+    "kvorum._member.api.rpc.lock_queue",
+    "kvorum._member.api.rpc.snapshot",
+    "kvorum._member.api.rpc.tracing",
+    "kvorum._operations.sidecar.backup",
+    "kvorum._member.auth.jwt",
     "kvorum.client",
-    "kvorum.sidecar.insight",
-    "kvorum.member.membership.v2store",
-    "kvorum.net.tls.acceptor",
-    "kvorum.member.server.snapshots.db_stream",
-    "kvorum.sidecar",
-    "kvorum.bolt.layout",
-    "kvorum.member.snap.bolt_tree_builder",
+    "kvorum._operations.sidecar.insight",
+    "kvorum._member.membership.v2store",
+    "kvorum._wire.net.tls.acceptor",
+    "kvorum._member.server.snapshots.db_stream",
+    "kvorum._operations.sidecar",
+    "kvorum._wire.bolt.layout",
+    "kvorum._member.snap.bolt_tree_builder",
     "obstore",
     "opentelemetry",
     "yaml",
@@ -87,5 +87,5 @@ def test_puts_and_gets_import_no_rarely_used_modules(
         member.stdin.write("\n")
         member.stdin.flush()
         loaded = set(member.stdout.readline().split())
-    assert "kvorum.member.api.rpc.kv" in loaded
+    assert "kvorum._member.api.rpc.kv" in loaded
     assert loaded.isdisjoint(LAZY_MODULES), loaded & set(LAZY_MODULES)

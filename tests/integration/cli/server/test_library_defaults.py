@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.interpreter import PROTOBUF_IMPLEMENTATION_VARIABLE, start_python
+from kvorum._common.interpreter import PROTOBUF_IMPLEMENTATION_VARIABLE, start_python
 
 pytestmark = pytest.mark.realtime
 
@@ -17,8 +17,8 @@ LMDB_SCRIPT = """
 import sys
 from pathlib import Path
 import lmdb
-from kvorum.member.backend import DB_FILE_NAME, Backend
-from kvorum.member.backend.integrity_check import check_file_integrity
+from kvorum._member.backend import DB_FILE_NAME, Backend
+from kvorum._member.backend.integrity_check import check_file_integrity
 
 path = Path(sys.argv[1], DB_FILE_NAME)
 with lmdb.open(sys.argv[1]) as own:
@@ -30,7 +30,9 @@ with lmdb.open(sys.argv[1]) as own:
         check_file_integrity(path, check_records=True)
     print(own.lib_version()[0])
 """
-PRINT_IMPLEMENTATION = "from kvorum.pb import api_implementation; print(api_implementation.Type())"
+PRINT_IMPLEMENTATION = (
+    "from kvorum._wire.pb import api_implementation; print(api_implementation.Type())"
+)
 
 
 def test_database_opens_in_a_process_that_uses_the_other_lmdb_engine(tmp_path: Path) -> None:
@@ -47,6 +49,6 @@ def test_child_processes_use_the_native_protobuf() -> None:
 
 def test_server_command_uses_the_native_protobuf() -> None:
     env = {**os.environ, PROTOBUF_IMPLEMENTATION_VARIABLE: "python"}
-    script = f"from kvorum.cli.server.main import main; main(['--help']); {PRINT_IMPLEMENTATION}"
+    script = f"from kvorum._cli.server.main import main; main(['--help']); {PRINT_IMPLEMENTATION}"
     output = subprocess.check_output([sys.executable, "-c", script], env=env, text=True)
     assert output.splitlines()[-1] == "upb"

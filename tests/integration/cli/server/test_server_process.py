@@ -14,8 +14,8 @@ from typing import IO, Any
 
 import pytest
 
-from tests.harness.forkserver import get_fork_server
-from tests.harness.polling import HANG_SECONDS
+from harness.forkserver import get_fork_server
+from harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.realtime
 
@@ -25,9 +25,9 @@ FAKE_SERVER_SCRIPT = """
 import asyncio, signal, sys
 from types import SimpleNamespace
 signal.signal(signal.SIGHUP, signal.SIG_DFL)  # nohup may have set it to be ignored
-import kvorum.daemon.member_runner as run
-from kvorum.cli.server.main import main
-from kvorum.member.server.errors import BadInitialClusterError, StartError
+import kvorum._hosting.daemon.member_runner as run
+from kvorum._cli.server.main import main
+from kvorum._member.server.errors import BadInitialClusterError, StartError
 
 class Member:
     server = SimpleNamespace(state=SimpleNamespace(cluster=None))

@@ -9,13 +9,13 @@ from concurrent.futures import as_completed, wait
 
 import pytest
 
+from harness.client_forms import ClientRunner
+from harness.flaky_proxy import FlakyProxy
+from harness.polling import HANG_SECONDS, wait_for
+from harness.slow_dns import patch_resolver
 from kvorum import OutcomeUnknown
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS
 from kvorum.testing import Factory, Member
-from tests.harness.client_forms import ClientRunner
-from tests.harness.flaky_proxy import FlakyProxy
-from tests.harness.polling import HANG_SECONDS, wait_for
-from tests.harness.slow_dns import patch_resolver
 
 pytestmark = pytest.mark.realtime
 

@@ -10,17 +10,17 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from harness.polling import HANG_SECONDS
 from kvorum import AccessDenied, AsyncClient, Client, Unavailable
+from kvorum._common.errors import Code, MemoryBudgetExhausted
+from kvorum._wire.http2.core.grpc_headers import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.plan import Endpoint, Plan, RpcAttemptStep
 from kvorum.client.rpc_methods import AUTHENTICATE, MEMBER_LIST, RANGE, STATUS, WATCH
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import ClientSettings, parse_endpoint
-from kvorum.common.errors import Code, MemoryBudgetExhausted
-from kvorum.http2.core.grpc_headers import RpcError
-from kvorum.pb import etcdserverpb as pb
 from kvorum.testing import Cluster, Factory
-from tests.harness.polling import HANG_SECONDS
 
 
 @pytest.fixture

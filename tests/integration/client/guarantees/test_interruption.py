@@ -20,12 +20,12 @@ from typing import Any, Final
 import pytest
 
 import kvorum.client
+from harness.hide_nonportable_apis import posix_only
+from harness.pytest_plugin import reset_gc_freeze
 from kvorum import AsyncClient, Client
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.rpc_methods import LEASES
-from kvorum.pb import etcdserverpb as pb
 from kvorum.testing import Factory, Member
-from tests.harness.hide_nonportable_apis import posix_only
-from tests.harness.pytest_plugin import reset_gc_freeze
 
 pytestmark = pytest.mark.realtime
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from harness.client_forms import ClientRunner, resolve
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import Client, LeaseLost, WaitTimeout
 from kvorum.testing import Member
-from tests.harness.client_forms import ClientRunner, resolve
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.realtime
 

@@ -12,13 +12,13 @@ from urllib.request import urlopen
 
 import pytest
 
+from harness.client_forms import ClientRunner
+from harness.flaky_proxy import FlakyProxy
+from harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
+from harness.polling import wait_for
+from harness.server_binaries import EtcdBinaries
 from kvorum import AccessDenied, AsyncClient, Client
 from kvorum.testing import Factory, Member
-from tests.harness.client_forms import ClientRunner
-from tests.harness.flaky_proxy import FlakyProxy
-from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
-from tests.harness.server_binaries import EtcdBinaries
 
 pytestmark = pytest.mark.realtime
 

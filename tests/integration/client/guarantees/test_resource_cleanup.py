@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from harness.hide_nonportable_apis import make_python_command, posix_only
 from kvorum import Client, InvalidRequest, StaleMirror, Unavailable, WatchEvent
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.blocking.connection import Connection
 from kvorum.client.plan import RpcAttemptStep
 from kvorum.client.rpc_methods import LEASES
-from kvorum.pb import etcdserverpb as pb
 from kvorum.testing import Cluster, Factory, Member
-from tests.harness.hide_nonportable_apis import make_python_command, posix_only
 
 pytestmark = pytest.mark.realtime
 

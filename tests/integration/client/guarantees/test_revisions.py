@@ -11,7 +11,10 @@ from typing import Any
 
 import pytest
 
+from harness.client_forms import ClientRunner
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import Client, Restored
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.aio.watch_stream import WatchStream
 from kvorum.client.operations import watch as watch_operations
 from kvorum.client.operations.kv import SessionWithOptions
@@ -20,10 +23,7 @@ from kvorum.client.plan import Plan
 from kvorum.client.rpc_methods import LEASES, RANGE, TXN
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import ClientSettings, parse_endpoint
-from kvorum.pb import etcdserverpb as pb
 from kvorum.testing import Member
-from tests.harness.client_forms import ClientRunner
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 
 @pytest.fixture

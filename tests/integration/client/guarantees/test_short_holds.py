@@ -12,14 +12,14 @@ from unittest.mock import patch
 
 import pytest
 
+from harness.client_forms import ClientRunner, enter, resolve
+from harness.polling import HANG_SECONDS, wait_for
 from kvorum import AsyncClient, Client, LeaseLost
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.aio import keeper
 from kvorum.client.internal import send
 from kvorum.client.rpc_methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, LEASES, TXN
-from kvorum.pb import etcdserverpb as pb
 from kvorum.recipes import AsyncSemaphore, Semaphore
-from tests.harness.client_forms import ClientRunner, enter, resolve
-from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.realtime
 

@@ -13,10 +13,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from harness.hide_nonportable_apis import make_python_command, posix_only
+from harness.polling import HANG_SECONDS
 from kvorum import AsyncClient, Client, LeaseLost, Put
 from kvorum.testing import Cluster, Factory, Member
-from tests.harness.hide_nonportable_apis import make_python_command, posix_only
-from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.realtime
 

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvorum.common import failpoint
-from tests.harness.polling import HANG_SECONDS
+from harness.polling import HANG_SECONDS
+from kvorum._common import failpoint
 
 FAILPOINT_NAME = "walBeforeSync"
 
@@ -138,7 +138,7 @@ def test_malformed_environment_variable_is_rejected(text: str) -> None:
 @pytest.mark.parametrize(("term", "message"), [("panic", "{}"), ('panic("why")', "why")])
 def test_panic_exits_like_a_go_panic(term: str, message: str) -> None:
     code = (
-        "import os; from kvorum.common import failpoint; "
+        "import os; from kvorum._common import failpoint; "
         "failpoint.init_from_gofail_env(os.environ)\n"
         f"try: failpoint.hit({FAILPOINT_NAME!r})\n"
         "finally: print('not reached')\n"

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvorum.common import failpoint, failpoint_http
-from tests.harness.polling import HANG_SECONDS
+from harness.polling import HANG_SECONDS
+from kvorum._common import failpoint, failpoint_http
 
 pytestmark = pytest.mark.realtime
 
@@ -104,7 +104,7 @@ def test_invalid_requests_are_rejected(
 
 FAILPOINT_LOOP_SCRIPT = """
 import sys
-from kvorum.common import failpoint, failpoint_http
+from kvorum._common import failpoint, failpoint_http
 server = failpoint_http.start_failpoint_server("127.0.0.1:0")
 print(server.server_address[1], flush=True)
 while True:

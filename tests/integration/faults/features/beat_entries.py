@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 from celery import Celery
 from celery.exceptions import Ignore
 
+from harness.faults import Bug, Call, Feature, Model, Scenario, me, other
 from kvorum import AccessDenied, Client, LeaseLost, OutcomeUnknown
 from kvorum.integrations.celery import Entries, Once
 from kvorum.integrations.celery.beat.recorder import Plan, Recorder
 from kvorum.integrations.celery.beat.records import RunRecord
-from tests.harness.faults import Bug, Call, Feature, Model, Scenario, me, other
 
 
 class Application(Feature):

@@ -9,12 +9,12 @@ from unittest.mock import patch
 
 from asgiref.sync import ThreadSensitiveContext
 
+from harness.faults import Bug, Call, Feature, Model, Scenario, me, other
 from kvorum._toolkit import cache_eviction
 from kvorum._toolkit.cache_space import Kind
 from kvorum._toolkit.layouts.cache import get_size_key
 from kvorum._toolkit.space import get_usage
 from kvorum.integrations.django.cache import KvorumCache
-from tests.harness.faults import Bug, Call, Feature, Model, Scenario, me, other
 
 KEYS = ("a", "b", "c")
 PADDING = " " * 1_500_000

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from harness.faults import Bug, Call, Feature, Model, Scenario, me, other, resolve
 from kvorum import WaitTimeout
 from kvorum.recipes import AsyncCounter, Counter
-from tests.harness.faults import Bug, Call, Feature, Model, Scenario, me, other, resolve
 
 _SOURCE = "kvorum.recipes.aio.counters"
 

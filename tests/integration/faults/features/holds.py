@@ -8,8 +8,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from kvorum import LeaseLost, WaitTimeout, client
-from tests.harness.faults import (
+from harness.faults import (
     ANY,
     Bug,
     Call,
@@ -21,6 +20,7 @@ from tests.harness.faults import (
     other,
     resolve,
 )
+from kvorum import LeaseLost, WaitTimeout, client
 
 SOON: Final = 3
 """Seconds in which a client notices a change, or repeats a release, but no lease expires."""

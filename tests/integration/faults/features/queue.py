@@ -8,9 +8,9 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+from harness.faults import ANY, Bug, Call, Feature, Model, Scenario, me, other, resolve
 from kvorum import InvalidRequest, LeaseLost, OutcomeUnknown, WaitTimeout, recipes
 from kvorum.recipes import AsyncQueue, Queue
-from tests.harness.faults import ANY, Bug, Call, Feature, Model, Scenario, me, other, resolve
 
 MAY_COST_AN_ATTEMPT = "killed", "outage", "denied", "space", "quota", "leases-end", "restored"
 """Faults after which a worker cannot give back a job that it has not started."""

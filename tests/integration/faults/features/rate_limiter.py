@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from math import inf
 from typing import Any, NamedTuple
 
+from harness.faults import Bug, Call, Feature, Model, Scenario, me, other, resolve, third
 from kvorum import RateLimited
 from kvorum.recipes import AsyncRateLimiter, RateLimiter
-from tests.harness.faults import Bug, Call, Feature, Model, Scenario, me, other, resolve, third
 
 _SOURCE = "kvorum.recipes.aio.rate_limiter"
 

@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 from celery import Celery, Signature, states
 from celery._state import _task_stack
 
+from harness.faults import Bug, Call, Feature, Model, Scenario, me, other
 from kvorum import AccessDenied, OutcomeUnknown
 from kvorum.integrations.celery import configure
 from kvorum.integrations.celery.backend import Backend
 from kvorum.integrations.celery.store import get_shared_client
-from tests.harness.faults import Bug, Call, Feature, Model, Scenario, me, other
 
 LARGE = "large"
 """Represents a value that is stored in parts."""

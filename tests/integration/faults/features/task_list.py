@@ -7,11 +7,11 @@ from typing import Any
 
 from celery import Celery
 
+from harness.faults import ANY, Bug, Call, Feature, Model, Scenario, me, other
 from kvorum import Delete, Put
 from kvorum._toolkit.layouts.task_queues import ASIDE, CLAIMS, QUEUES, STARTS
 from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum.integrations.celery import TaskQueue, configure
-from tests.harness.faults import ANY, Bug, Call, Feature, Model, Scenario, me, other
 
 TICKET = Ticket("celery", f"{1:028x}", 0, 0)
 BODY = b'{"headers": {"task": "mail", "id": "a"}}\n'

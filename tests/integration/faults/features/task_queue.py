@@ -13,13 +13,13 @@ from celery._state import _task_stack
 from kombu import Connection, Exchange, Producer, Queue
 from kombu.exceptions import OperationalError
 
+from harness.faults import ANY, Bug, Call, Feature, Model, Scenario, me, other
 from kvorum import AccessDenied, Delete, OutcomeUnknown
 from kvorum._toolkit.task_queue.holdings import Outcome
 from kvorum._toolkit.task_queue.revocations import store_revocations
 from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum.integrations.celery import Transport
 from kvorum.integrations.celery.broker.channel import Channel, get_delivery
-from tests.harness.faults import ANY, Bug, Call, Feature, Model, Scenario, me, other
 
 TTL: Final = 8
 QUEUE: Final = "fence"

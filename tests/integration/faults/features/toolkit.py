@@ -8,11 +8,11 @@ from importlib import import_module
 from itertools import combinations
 from typing import Any, NamedTuple
 
+from harness.faults import Bug, Call, Feature, Model, Scenario, me, other, resolve
 from kvorum import Delete, Get, Key, Put
 from kvorum._toolkit.deletion import plan_deletion
 from kvorum._toolkit.lowlevel import run, run_async
 from kvorum._toolkit.once import Fence, Once
-from tests.harness.faults import Bug, Call, Feature, Model, Scenario, me, other, resolve
 
 
 class Stored(NamedTuple):

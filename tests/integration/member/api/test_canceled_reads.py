@@ -15,22 +15,22 @@ from unittest.mock import Mock
 import pytest
 from google.protobuf.message import Message
 
-from kvorum.common.metrics.definitions import MemberMetricGroups
-from kvorum.common.scheduler import FairScheduler
-from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
-from kvorum.config import make_config
-from kvorum.http2.server import GrpcMethod
-from kvorum.http2.server.call_memory import CallMemory
-from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
-from kvorum.member.api.rpc.kv import KVService
-from kvorum.member.api.rpc.unary import make_unary_method
-from kvorum.member.backend import Backend
-from kvorum.member.mvcc.store import Store
-from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
-from kvorum.member.server.responses.chunked_reads import ChunkedReadScheduler
-from kvorum.member.server.responses.latency_metrics import ReadLatencyRecorder
-from kvorum.member.server.server import Server
-from kvorum.pb import etcdserverpb as pb
+from kvorum._common.metrics.definitions import MemberMetricGroups
+from kvorum._common.scheduler import FairScheduler
+from kvorum._common.types import ANONYMOUS, LeaseID, MemberID
+from kvorum._member.api.rpc.kv import KVService
+from kvorum._member.api.rpc.unary import make_unary_method
+from kvorum._member.backend import Backend
+from kvorum._member.config import make_config
+from kvorum._member.mvcc.store import Store
+from kvorum._member.server.kv.response_header import ResponseHeaderEncoder
+from kvorum._member.server.responses.chunked_reads import ChunkedReadScheduler
+from kvorum._member.server.responses.latency_metrics import ReadLatencyRecorder
+from kvorum._member.server.server import Server
+from kvorum._wire.http2.server import GrpcMethod
+from kvorum._wire.http2.server.call_memory import CallMemory
+from kvorum._wire.http2.server.memory_budget import MemoryAccount, MemoryBudget
+from kvorum._wire.pb import etcdserverpb as pb
 
 pytestmark = pytest.mark.interpreted_only
 

@@ -19,12 +19,12 @@ import pytest
 import uvloop
 
 import kvorum
+from harness.embedded_cluster import Cluster
+from harness.embedded_member import MemberClient
+from harness.grpc_client import HASH_KV, LEASE_GRANT, LEASE_REVOKE, PUT, RANGE, TXN
+from kvorum._wire.http2.core import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.embed import Member
-from kvorum.http2.core import RpcError
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.embedded_cluster import Cluster
-from tests.harness.embedded_member import MemberClient
-from tests.harness.grpc_client import HASH_KV, LEASE_GRANT, LEASE_REVOKE, PUT, RANGE, TXN
 
 SOURCE_DIR: Final = str(Path(kvorum.__file__).parent)
 

@@ -12,15 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.embed import Member
-from kvorum.member.server.apply import applier
-from kvorum.member.server.kv.request_parser import ITEMS_PER_STEP, from_message, parse_large_txn
-from kvorum.member.server.kv.validate import validate_in_steps
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import async_test, run_embedded_member, to_grpc_status
-from tests.harness.grpc_client import (
+from harness.async_runner import poll_until
+from harness.embedded_member import async_test, run_embedded_member, to_grpc_status
+from harness.grpc_client import (
     AUTH_ENABLE,
     AUTHENTICATE,
     DELETE_RANGE,
@@ -28,7 +22,13 @@ from tests.harness.grpc_client import (
     TXN,
     make_rpc_method,
 )
-from tests.harness.store_steps import run_steps
+from harness.store_steps import run_steps
+from kvorum._common import errors
+from kvorum._member.server.apply import applier
+from kvorum._member.server.kv.request_parser import ITEMS_PER_STEP, from_message, parse_large_txn
+from kvorum._member.server.kv.validate import validate_in_steps
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum.embed import Member
 
 USER_ADD, USER_GRANT = (
     make_rpc_method("Auth", name, f"Auth{name}") for name in ("UserAdd", "UserGrantRole")
@@ -76,7 +76,7 @@ async def test_canceled_logins_are_freed_without_the_garbage_collector(tmp_path:
                 await poll_until(lambda: passwords._pending)
                 task.cancel()
                 await poll_until(lambda: not passwords._pending)
-            filters = [tracemalloc.Filter(True, "*/kvorum/member/*", all_frames=True)]
+            filters = [tracemalloc.Filter(True, "*/kvorum/_member/*", all_frames=True)]
             retained_bytes = sum(
                 trace.size for trace in tracemalloc.take_snapshot().filter_traces(filters).traces
             )

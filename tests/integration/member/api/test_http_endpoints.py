@@ -16,18 +16,18 @@ from urllib.parse import unquote
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.metrics.definitions import MemberMetricGroups
-from kvorum.config import ServerConfig, make_config, parse_urls
-from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
-from kvorum.http2.server.path_normalization import decode_path_for_routing
-from kvorum.member.api.http.service import HttpService, parse_host_header
-from kvorum.member.mvcc.index.layered_index import LayeredIndex
-from kvorum.member.mvcc.store import OperationCounters
-from kvorum.member.server.server import Server
-from kvorum.pb import etcdserverpb as pb
+from harness.polling import HANG_SECONDS
+from kvorum._common import errors
+from kvorum._common.metrics.definitions import MemberMetricGroups
+from kvorum._member.api.http.service import HttpService, parse_host_header
+from kvorum._member.config import ServerConfig, make_config, parse_urls
+from kvorum._member.mvcc.index.layered_index import LayeredIndex
+from kvorum._member.mvcc.store import OperationCounters
+from kvorum._member.server.server import Server
+from kvorum._wire.http2.server.http_messages import HttpRequest, HttpResponse
+from kvorum._wire.http2.server.path_normalization import decode_path_for_routing
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.version import ETCD_VERSION
-from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.interpreted_only  # compiled code rejects the fake server
 

@@ -10,26 +10,26 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import LeaseID
-from kvorum.embed import Member
-from kvorum.http2.client.calls import StreamCall
-from kvorum.member.api.rpc import keep_alive
-from kvorum.member.server.cluster.lease_forward import LeaseForwarder
-from kvorum.member.server.consensus.apply_wait import ApplyWaiter
-from kvorum.pb import authpb
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.async_runner import poll_until
-from tests.harness.auth_enabled_member import AuthEnabledMember, auth_rpc
-from tests.harness.embedded_member import (
+from harness.async_runner import poll_until
+from harness.auth_enabled_member import AuthEnabledMember, auth_rpc
+from harness.embedded_member import (
     async_test,
     read_stream_message,
     run_embedded_member,
     to_grpc_status,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import KEEP_ALIVE_PATH, LEASE_GRANT, LEASE_LEASES, LEASE_REVOKE
-from tests.harness.inprocess_socket_cluster import run_three_member_cluster
+from harness.grpc_client import KEEP_ALIVE_PATH, LEASE_GRANT, LEASE_LEASES, LEASE_REVOKE
+from harness.inprocess_socket_cluster import run_three_member_cluster
+from kvorum._common import errors
+from kvorum._common.types import LeaseID
+from kvorum._member.api.rpc import keep_alive
+from kvorum._member.server.cluster.lease_forward import LeaseForwarder
+from kvorum._member.server.consensus.apply_wait import ApplyWaiter
+from kvorum._wire.http2.client.calls import StreamCall
+from kvorum._wire.pb import authpb
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum.embed import Member
 
 pytestmark = pytest.mark.realtime
 

@@ -8,15 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors, failpoint, scheduler
-from kvorum.common.errors import Code
-from kvorum.common.types import LeaseID
-from kvorum.http2.client.calls import StreamCall
-from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
-from kvorum.member.server.responses import chunked_reads
-from kvorum.member.wal.log import WriteSyncDurations
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.embedded_member import (
+from harness.embedded_member import (
     MemberClient,
     async_test,
     read_stream_message,
@@ -25,9 +17,17 @@ from tests.harness.embedded_member import (
     txn_op,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import COMPACT, DELETE_RANGE, HASH_KV, LEASE_GRANT, PUT, RANGE, TXN
-from tests.harness.grpc_streams import open_server_stream
-from tests.harness.held_failpoint import hold_at_failpoint
+from harness.grpc_client import COMPACT, DELETE_RANGE, HASH_KV, LEASE_GRANT, PUT, RANGE, TXN
+from harness.grpc_streams import open_server_stream
+from harness.held_failpoint import hold_at_failpoint
+from kvorum._common import errors, failpoint, scheduler
+from kvorum._common.errors import Code
+from kvorum._common.types import LeaseID
+from kvorum._member.server.kv.range_requests import KEYS_PER_STEP
+from kvorum._member.server.responses import chunked_reads
+from kvorum._member.wal.log import WriteSyncDurations
+from kvorum._wire.http2.client.calls import StreamCall
+from kvorum._wire.pb import etcdserverpb as pb
 
 pytestmark = pytest.mark.realtime
 

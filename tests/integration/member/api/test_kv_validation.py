@@ -11,14 +11,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common import errors
-from kvorum.member.server.kv.request_parser import from_message
-from kvorum.member.server.kv.validate import (
+from kvorum._common import errors
+from kvorum._member.server.kv.request_parser import from_message
+from kvorum._member.server.kv.validate import (
     KeyRangeSet,
     validate_range_request,
     validate_request,
 )
-from kvorum.pb import etcdserverpb as pb
+from kvorum._wire.pb import etcdserverpb as pb
 
 LARGE_OP_COUNT = 10_000
 

@@ -13,15 +13,15 @@ from unittest.mock import patch
 
 import pytest
 
-from kvorum.common.types import LeaseID
+from harness.async_runner import poll_until
+from harness.embedded_member import async_test, run_embedded_member, to_grpc_status, txn_op
+from harness.grpc_client import DELETE_RANGE, LEASE_GRANT, LEASE_REVOKE, RANGE, TXN
+from kvorum._common.types import LeaseID
+from kvorum._member.mvcc import store
+from kvorum._member.mvcc.index import layered_index
+from kvorum._member.server.kv.request_limits import TxnReadsTooMuchError
+from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.embed import Member
-from kvorum.member.mvcc import store
-from kvorum.member.mvcc.index import layered_index
-from kvorum.member.server.kv.request_limits import TxnReadsTooMuchError
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import async_test, run_embedded_member, to_grpc_status, txn_op
-from tests.harness.grpc_client import DELETE_RANGE, LEASE_GRANT, LEASE_REVOKE, RANGE, TXN
 
 pytestmark = [pytest.mark.interpreted_only, pytest.mark.realtime]
 

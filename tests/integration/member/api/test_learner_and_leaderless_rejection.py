@@ -12,15 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.errors import Code
-from kvorum.common.types import UNAUTHENTICATED_PRINCIPAL, MemberID
-from kvorum.embed import Member
-from kvorum.http2.core import RpcError
-from kvorum.member.api.method_table import METHODS
-from kvorum.member.api.rpc.auth_interceptor import AuthInterceptor
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.embedded_member import (
+from harness.embedded_member import (
     MemberClient,
     async_test,
     read_stream_message,
@@ -28,9 +20,17 @@ from tests.harness.embedded_member import (
     to_grpc_status,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import MEMBER_LIST, PUT, RANGE, STATUS
-from tests.harness.grpc_streams import open_server_stream
-from tests.harness.polling import HANG_SECONDS
+from harness.grpc_client import MEMBER_LIST, PUT, RANGE, STATUS
+from harness.grpc_streams import open_server_stream
+from harness.polling import HANG_SECONDS
+from kvorum._common import errors
+from kvorum._common.errors import Code
+from kvorum._common.types import UNAUTHENTICATED_PRINCIPAL, MemberID
+from kvorum._member.api.method_table import METHODS
+from kvorum._member.api.rpc.auth_interceptor import AuthInterceptor
+from kvorum._wire.http2.core import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum.embed import Member
 
 pytestmark = pytest.mark.realtime
 

@@ -8,15 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors, failpoint
-from kvorum.common.errors import Code
-from kvorum.common.types import LeaseID
-from kvorum.config import parse_feature_gates
-from kvorum.http2.client.calls import StreamCall
-from kvorum.member.lease.lessor import Lessor, LessorLimits
-from kvorum.member.server.consensus.awaitable_requests import propose_and_wait
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.embedded_member import (
+from harness.embedded_member import (
     async_test,
     make_member_config,
     read_stream_message,
@@ -25,7 +17,7 @@ from tests.harness.embedded_member import (
     to_grpc_status,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     KEEP_ALIVE_PATH,
     LEASE_GRANT,
     LEASE_LEASES,
@@ -35,7 +27,15 @@ from tests.harness.grpc_client import (
     RANGE,
     WATCH_PATH,
 )
-from tests.harness.polling import HANG_SECONDS
+from harness.polling import HANG_SECONDS
+from kvorum._common import errors, failpoint
+from kvorum._common.errors import Code
+from kvorum._common.types import LeaseID
+from kvorum._member.config import parse_feature_gates
+from kvorum._member.lease.lessor import Lessor, LessorLimits
+from kvorum._member.server.consensus.awaitable_requests import propose_and_wait
+from kvorum._wire.http2.client.calls import StreamCall
+from kvorum._wire.pb import etcdserverpb as pb
 
 pytestmark = pytest.mark.realtime
 

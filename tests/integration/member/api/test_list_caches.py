@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.compressible_values import make_compressible_value
-from tests.harness.embedded_member import MemberClient, async_test, run_embedded_member, txn_op
-from tests.harness.grpc_client import RANGE, TXN
+from harness.compressible_values import make_compressible_value
+from harness.embedded_member import MemberClient, async_test, run_embedded_member, txn_op
+from harness.grpc_client import RANGE, TXN
 
 pytestmark = pytest.mark.realtime
 

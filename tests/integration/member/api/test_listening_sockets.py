@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 import uvloop
 
-from kvorum.http2.server import GrpcServer
-from kvorum.member.api.listeners import MAX_KERNEL_UNSENT_BYTES, TCP_NOTSENT_LOWAT, ListenerGroup
-from kvorum.net import keepalive
-from kvorum.net.urls import URL, parse_url
-from tests.harness.async_runner import async_test, poll_until, run_async
+from harness.async_runner import async_test, poll_until, run_async
+from kvorum._member.api.listeners import MAX_KERNEL_UNSENT_BYTES, TCP_NOTSENT_LOWAT, ListenerGroup
+from kvorum._wire.http2.server import GrpcServer
+from kvorum._wire.net import keepalive
+from kvorum._wire.net.urls import URL, parse_url
 
 pytestmark = pytest.mark.realtime
 
@@ -80,7 +80,7 @@ LOOPBACK_ADDRESSES = [(socket.AF_INET6, ("::1", 0, 0, 0)), (socket.AF_INET, ("12
 def stub_getaddrinfo(monkeypatch: pytest.MonkeyPatch, addresses: list[tuple[int, Any]]) -> None:
     """Make every host name resolve to `addresses`."""
     results = [(family, socket.SOCK_STREAM, 6, "", address) for family, address in addresses]
-    monkeypatch.setattr("kvorum.member.api.listeners.socket.getaddrinfo", lambda *_, **__: results)
+    monkeypatch.setattr("kvorum._member.api.listeners.socket.getaddrinfo", lambda *_, **__: results)
 
 
 @async_test

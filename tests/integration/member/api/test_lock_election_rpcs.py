@@ -10,19 +10,19 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.errors import Code
-from kvorum.embed import Member
-from kvorum.http2.core import RpcError
-from kvorum.member.api.method_table import METHODS
-from kvorum.pb import v3electionpb as electionpb
-from tests.harness.embedded_member import (
+from harness.embedded_member import (
     MemberClient,
     async_test,
     read_stream_message,
     run_embedded_member,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import LEASE_GRANT, LEASE_REVOKE, RANGE, RpcMethod
+from harness.grpc_client import LEASE_GRANT, LEASE_REVOKE, RANGE, RpcMethod
+from kvorum._common.errors import Code
+from kvorum._member.api.method_table import METHODS
+from kvorum._wire.http2.core import RpcError
+from kvorum._wire.pb import v3electionpb as electionpb
+from kvorum.embed import Member
 
 pytestmark = pytest.mark.realtime
 

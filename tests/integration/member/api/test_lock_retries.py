@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
+from harness.async_runner import poll_until
+from harness.embedded_member import MemberClient, async_test, run_embedded_member
+from harness.grpc_client import LEASE_REVOKE, PUT, RANGE, STATUS, RpcMethod
+from harness.inprocess_socket_cluster import run_three_member_cluster
+from kvorum._wire.http2.core import RpcError
 from kvorum.embed import Member
-from kvorum.http2.core import RpcError
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import MemberClient, async_test, run_embedded_member
-from tests.harness.grpc_client import LEASE_REVOKE, PUT, RANGE, STATUS, RpcMethod
-from tests.harness.inprocess_socket_cluster import run_three_member_cluster
 from tests.integration.member.api.test_lock_election_rpcs import (
     CAMPAIGN,
     LOCK,

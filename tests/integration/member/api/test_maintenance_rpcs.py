@@ -8,12 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors, failpoint
-from kvorum.common.errors import Code
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import healthpb
-from kvorum.version import ETCD_VERSION
-from tests.harness.embedded_member import (
+from harness.embedded_member import (
     MemberClient,
     async_test,
     make_member_config,
@@ -24,7 +19,7 @@ from tests.harness.embedded_member import (
     to_grpc_status,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     ALARM,
     COMPACT,
     DEFRAGMENT,
@@ -34,7 +29,12 @@ from tests.harness.grpc_client import (
     STATUS,
     RpcMethod,
 )
-from tests.harness.grpc_streams import open_server_stream
+from harness.grpc_streams import open_server_stream
+from kvorum._common import errors, failpoint
+from kvorum._common.errors import Code
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import healthpb
+from kvorum.version import ETCD_VERSION
 
 pytestmark = pytest.mark.realtime
 
@@ -254,7 +254,7 @@ async def test_health_watchers_are_notified_only_of_changes(tmp_path: Path) -> N
 async def test_stopping_member_reports_not_serving(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvorum.member.api.listeners.DRAIN_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr("kvorum._member.api.listeners.DRAIN_TIMEOUT_SECONDS", 0.1)
     config = make_member_config(tmp_path)
     member, client = await start_member_and_client(config)
     stream = await watch_health(client)

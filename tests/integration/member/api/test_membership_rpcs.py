@@ -10,16 +10,13 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.errors import Code, EtcdError
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.embedded_member import (
+from harness.embedded_member import (
     MemberClient,
     async_test,
     run_embedded_member,
     to_grpc_status,
 )
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     DOWNGRADE,
     MEMBER_LIST,
     MOVE_LEADER,
@@ -27,6 +24,9 @@ from tests.harness.grpc_client import (
     RpcMethod,
     make_rpc_method,
 )
+from kvorum._common import errors
+from kvorum._common.errors import Code, EtcdError
+from kvorum._wire.pb import etcdserverpb as pb
 
 pytestmark = pytest.mark.realtime
 
@@ -125,7 +125,7 @@ async def test_downgrade_is_enabled_and_canceled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # As in etcd, a response has the version after the request, which a timer could have changed.
-    monkeypatch.setattr("kvorum.member.server.server.VERSION_CHECK_INTERVAL_SECONDS", 3600)
+    monkeypatch.setattr("kvorum._member.server.server.VERSION_CHECK_INTERVAL_SECONDS", 3600)
     async with run_embedded_member(tmp_path) as (member, client):
         validate, enable, cancel = (
             getattr(pb.DowngradeRequest, name) for name in ("VALIDATE", "ENABLE", "CANCEL")

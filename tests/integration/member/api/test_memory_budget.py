@@ -12,19 +12,8 @@ from typing import Any
 
 import pytest
 
-from kvorum import AsyncClient, Unavailable
-from kvorum.common import errors
-from kvorum.config import ConfigError
-from kvorum.embed import Member
-from kvorum.http2.client.calls import StreamCall
-from kvorum.http2.server import ServerCall
-from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
-from kvorum.member.server.responses import chunked_reads
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import v3electionpb, v3lockpb
-from kvorum.pb.wire_encoding import encode_delimited
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import (
+from harness.async_runner import poll_until
+from harness.embedded_member import (
     MemberClient,
     async_test,
     make_member_config,
@@ -34,7 +23,7 @@ from tests.harness.embedded_member import (
     txn_op,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     COMPACT,
     DELETE_RANGE,
     LOCK,
@@ -45,7 +34,18 @@ from tests.harness.grpc_client import (
     WATCH_PATH,
     RpcMethod,
 )
-from tests.harness.polling import HANG_SECONDS
+from harness.polling import HANG_SECONDS
+from kvorum import AsyncClient, Unavailable
+from kvorum._common import errors
+from kvorum._member.config import ConfigError
+from kvorum._member.server.responses import chunked_reads
+from kvorum._wire.http2.client.calls import StreamCall
+from kvorum._wire.http2.server import ServerCall
+from kvorum._wire.http2.server.memory_budget import MemoryAccount, MemoryBudget
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import v3electionpb, v3lockpb
+from kvorum._wire.pb.wire_encoding import encode_delimited
+from kvorum.embed import Member
 
 pytestmark = pytest.mark.realtime
 

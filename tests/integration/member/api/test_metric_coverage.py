@@ -11,14 +11,7 @@ from typing import Any, Final
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.metrics.types import Histogram
-from kvorum.embed import Member, ServerConfig
-from kvorum.http2.core import RpcError
-from kvorum.member.peer.http_client import HttpClient
-from kvorum.net.dialer import Dialer
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.embedded_member import (
+from harness.embedded_member import (
     MemberClient,
     async_test,
     make_member_config,
@@ -27,7 +20,7 @@ from tests.harness.embedded_member import (
     to_grpc_status,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     ALARM,
     COMPACT,
     DEFRAGMENT,
@@ -44,8 +37,15 @@ from tests.harness.grpc_client import (
     TXN,
     WATCH_PATH,
 )
-from tests.harness.grpc_streams import open_server_stream
-from tests.harness.polling import HANG_SECONDS
+from harness.grpc_streams import open_server_stream
+from harness.polling import HANG_SECONDS
+from kvorum._common import errors
+from kvorum._common.metrics.types import Histogram
+from kvorum._member.peer.http_client import HttpClient
+from kvorum._wire.http2.core import RpcError
+from kvorum._wire.net.dialer import Dialer
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum.embed import Member, ServerConfig
 
 PROXY_ONLY: Final = "only `kvorum grpc-proxy` counts this"
 BBOLT_ONLY: Final = "a bbolt commit phase with no LMDB equivalent"

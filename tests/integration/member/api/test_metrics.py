@@ -11,16 +11,21 @@ import prometheus_client
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvorum.common.metrics.definitions import MemberMetricGroups
-from kvorum.common.metrics.types import MAX_CHILDREN, Histogram, MetricRegistry, exponential_buckets
-from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
-from kvorum.member.api.http.prometheus_exposition import (
+from kvorum._common.metrics.definitions import MemberMetricGroups
+from kvorum._common.metrics.types import (
+    MAX_CHILDREN,
+    Histogram,
+    MetricRegistry,
+    exponential_buckets,
+)
+from kvorum._member.api.http.prometheus_exposition import (
     MetricsHandler,
     PrometheusCollector,
     PrometheusTextRenderer,
     build_process_metrics,
     format_go_float,
 )
+from kvorum._wire.http2.server.http_messages import HttpRequest, HttpResponse
 
 ETCD_METRICS: list[dict[str, Any]] = json.loads(
     (Path(__file__).parent / "etcd_metrics.json").read_text()

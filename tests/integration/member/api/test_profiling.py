@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-from kvorum.member.api.profiles import profile_data as profiles
-from kvorum.member.api.profiles.cpu import record_cpu_profile
-from kvorum.member.api.profiles.heap import record_heap_profile
-from kvorum.member.api.profiles.pprof import encode_pprof
-from kvorum.member.api.profiles.profile_data import OVERFLOW_STACK, Profile, StackFrame
+from kvorum._member.api.profiles import profile_data as profiles
+from kvorum._member.api.profiles.cpu import record_cpu_profile
+from kvorum._member.api.profiles.heap import record_heap_profile
+from kvorum._member.api.profiles.pprof import encode_pprof
+from kvorum._member.api.profiles.profile_data import OVERFLOW_STACK, Profile, StackFrame
 
 MAIN_FRAME, WORK_FRAME, IDLE_FRAME = (
     StackFrame("main", "m.py", 3),

@@ -16,21 +16,21 @@ import pytest
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
-from kvorum.http2.core import RpcError
-from kvorum.member.api.method_table import METHODS
-from kvorum.member.api.rpc.health import HealthService
-from kvorum.member.api.rpc.service_registry import build_method_table
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import healthpb, is_repeated
-from tests.harness.embedded_member import (
+from harness.embedded_member import (
     MemberClient,
     async_test,
     make_member_config,
     run_member_with_config,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import ALARM, HASH_KV, RANGE
-from tests.harness.polling import HANG_SECONDS
+from harness.grpc_client import ALARM, HASH_KV, RANGE
+from harness.polling import HANG_SECONDS
+from kvorum._member.api.method_table import METHODS
+from kvorum._member.api.rpc.health import HealthService
+from kvorum._member.api.rpc.service_registry import build_method_table
+from kvorum._wire.http2.core import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import healthpb, is_repeated
 
 REQUEST_COUNT = 1500
 SEEDS = [1, 2]

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.api.rpc import call_metrics
-from kvorum.member.server.observability.slow_requests import SlowRequest
-from tests.harness.embedded_member import async_test, run_embedded_member
-from tests.harness.grpc_client import RANGE
+from harness.embedded_member import async_test, run_embedded_member
+from harness.grpc_client import RANGE
+from kvorum._member.api.rpc import call_metrics
+from kvorum._member.server.observability.slow_requests import SlowRequest
 
 
 @pytest.mark.realtime

@@ -8,23 +8,23 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.bolt.reader import BoltFile
-from kvorum.common.errors import Code
-from kvorum.http2.client.calls import StreamCall
-from kvorum.member.api.rpc import snapshot as snapshot_module
-from kvorum.member.backend import Backend
-from kvorum.member.mvcc.store import Store
-from kvorum.member.snap.bolt_convert import convert_bolt_to_backend
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import (
+from harness.async_runner import poll_until
+from harness.embedded_member import (
     MemberClient,
     async_test,
     read_stream_message,
     run_embedded_member,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import COMPACT, HASH_KV, LEASE_GRANT
+from harness.grpc_client import COMPACT, HASH_KV, LEASE_GRANT
+from kvorum._common.errors import Code
+from kvorum._member.api.rpc import snapshot as snapshot_module
+from kvorum._member.backend import Backend
+from kvorum._member.mvcc.store import Store
+from kvorum._member.snap.bolt_convert import convert_bolt_to_backend
+from kvorum._wire.bolt.reader import BoltFile
+from kvorum._wire.http2.client.calls import StreamCall
+from kvorum._wire.pb import etcdserverpb as pb
 
 pytestmark = pytest.mark.realtime
 

@@ -12,13 +12,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.http2.client.calls import StreamCall
-from kvorum.member.api.rpc.watch import _GrpcWatchSink
-from kvorum.member.backend.backend import INDEX_FILE_NAME
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import (
+from harness.async_runner import poll_until
+from harness.embedded_member import (
     MemberClient,
     async_test,
     make_member_config,
@@ -27,7 +22,12 @@ from tests.harness.embedded_member import (
     run_member_with_config,
     txn_op,
 )
-from tests.harness.grpc_client import COMPACT, DELETE_RANGE, TXN, WATCH_PATH
+from harness.grpc_client import COMPACT, DELETE_RANGE, TXN, WATCH_PATH
+from kvorum._member.api.rpc.watch import _GrpcWatchSink
+from kvorum._member.backend.backend import INDEX_FILE_NAME
+from kvorum._wire.http2.client.calls import StreamCall
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 
 pytestmark = pytest.mark.realtime
 
@@ -205,7 +205,7 @@ async def test_watch_has_priority_on_its_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_sink = Mock(wraps=_GrpcWatchSink)
-    monkeypatch.setattr("kvorum.member.api.rpc.watch._GrpcWatchSink", make_sink)
+    monkeypatch.setattr("kvorum._member.api.rpc.watch._GrpcWatchSink", make_sink)
     async with run_embedded_member(tmp_path) as (_, client):
         await open_watch(client, key=b"k")
         [call] = make_sink.call_args.args

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.config import ServerConfig, make_config, parse_urls
-from kvorum.member.bootstrap.dns_resolver import DnsResolver
-from kvorum.member.bootstrap.startup import BootState, bootstrap
-from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.membership.v2store import encode_v2_store
-from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.raft.types import (
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.bootstrap.dns_resolver import DnsResolver
+from kvorum._member.bootstrap.startup import BootState, bootstrap
+from kvorum._member.config import ServerConfig, make_config, parse_urls
+from kvorum._member.membership import ClusterMember, RaftCluster
+from kvorum._member.membership.v2store import encode_v2_store
+from kvorum._member.peer.http_client import HttpClient
+from kvorum._member.raft.types import (
     ConfState,
     Entry,
     EntryType,
@@ -25,8 +25,8 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.member.server.apply.meta_bucket import write_consistent_index
-from kvorum.member.wal.snapshot_record import SnapshotRecord
+from kvorum._member.server.apply.meta_bucket import write_consistent_index
+from kvorum._member.wal.snapshot_record import SnapshotRecord
 
 PEER_URL = "http://127.0.0.1:22380"
 # etcd derives this member ID from `PEER_URL` and the cluster token "tok1".

@@ -6,9 +6,9 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from kvorum.member.bootstrap.dns_resolver import DnsLookupError, SrvRecord
-from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.http_client import HttpClient, HttpClientResponse
+from kvorum._member.bootstrap.dns_resolver import DnsLookupError, SrvRecord
+from kvorum._member.membership import ClusterMember
+from kvorum._member.peer.http_client import HttpClient, HttpClientResponse
 
 
 class FakeResolver:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import MemberID
-from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
-from kvorum.member.membership import ClusterMember
-from kvorum.member.server.bootstrap_result import BootstrapMembership
-from kvorum.member.server.errors import BadInitialClusterError
+from kvorum._common.types import MemberID
+from kvorum._member.bootstrap.new_cluster import resolve_new_cluster
+from kvorum._member.membership import ClusterMember
+from kvorum._member.server.bootstrap_result import BootstrapMembership
+from kvorum._member.server.errors import BadInitialClusterError
 from tests.integration.member.bootstrap.datadir_fixtures import (
     LOCAL_ID,
     PEER_URL,

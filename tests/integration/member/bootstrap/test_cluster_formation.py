@@ -11,13 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.backend.bucket import Bucket
-from kvorum.member.membership import ClusterMember
-from kvorum.provisioning.source_database import open_database_readonly
-from tests.harness.grpc_client import PUT, RANGE, GrpcClient
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.process_cluster import (
+from harness.grpc_client import PUT, RANGE, GrpcClient
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS
+from harness.process_cluster import (
     add_member,
     assert_same_state,
     call_member,
@@ -29,7 +26,10 @@ from tests.harness.process_cluster import (
     start_cluster,
     start_members,
 )
-from tests.harness.server_binaries import EtcdBinaries
+from harness.server_binaries import EtcdBinaries
+from kvorum._hosting.provisioning.source_database import open_database_readonly
+from kvorum._member.backend.bucket import Bucket
+from kvorum._member.membership import ClusterMember
 
 pytestmark = pytest.mark.realtime
 

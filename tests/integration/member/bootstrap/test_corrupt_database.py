@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from harness.embedded_member import async_test, make_member_config, run_member_with_config
+from harness.grpc_client import COMPACT, PUT, RANGE, GrpcClient
+from harness.member_process import MemberExitedError, MemberFactory, MemberProcess
+from harness.polling import wait_for
+from kvorum._member.backend import DB_FILE_NAME, Backend
+from kvorum._member.mvcc.revision import encode_rev_key
+from kvorum._member.server.errors import UnusableDatabaseError
 from kvorum.embed import Member as EmbeddedMember
-from kvorum.member.backend import DB_FILE_NAME, Backend
-from kvorum.member.mvcc.revision import encode_rev_key
-from kvorum.member.server.errors import UnusableDatabaseError
-from tests.harness.embedded_member import async_test, make_member_config, run_member_with_config
-from tests.harness.grpc_client import COMPACT, PUT, RANGE, GrpcClient
-from tests.harness.member_process import MemberExitedError, MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
 
 pytestmark = pytest.mark.slow  # the database checks run in subprocesses
 

@@ -12,33 +12,33 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.config import ServerConfig, parse_urls
-from kvorum.member.backend import DB_FILE_NAME, DatabaseLockedError
-from kvorum.member.backend.database import MAX_READERS
-from kvorum.member.bootstrap.startup import bootstrap
-from kvorum.member.membership import ClusterMember, compute_cluster_id, compute_member_id
-from kvorum.member.membership.conf_change_codec import make_add_change, make_remove_change
-from kvorum.member.peer.http_client import HttpClientResponse
-from kvorum.member.raft.codec import decode_conf_change, encode_conf_change
-from kvorum.member.raft.types import (
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.backend import DB_FILE_NAME, DatabaseLockedError
+from kvorum._member.backend.database import MAX_READERS
+from kvorum._member.bootstrap.startup import bootstrap
+from kvorum._member.config import ServerConfig, parse_urls
+from kvorum._member.membership import ClusterMember, compute_cluster_id, compute_member_id
+from kvorum._member.membership.conf_change_codec import make_add_change, make_remove_change
+from kvorum._member.peer.http_client import HttpClientResponse
+from kvorum._member.raft.codec import decode_conf_change, encode_conf_change
+from kvorum._member.raft.types import (
     NONE,
     ConfState,
     Entry,
     EntryType,
     HardState,
 )
-from kvorum.member.server.apply.meta_bucket import write_conf_state
-from kvorum.member.server.errors import (
+from kvorum._member.server.apply.meta_bucket import write_conf_state
+from kvorum._member.server.errors import (
     BadDataDirectoryError,
     BadInitialClusterError,
     UnusableDatabaseError,
 )
-from kvorum.member.snap.bolt_writer import write_bolt_file
-from kvorum.member.wal.errors import SegmentLockedError, WALError
-from kvorum.member.wal.log import WAL, open_log
-from kvorum.member.wal.reader import read_log
-from kvorum.pb import etcdserverpb as pb
+from kvorum._member.snap.bolt_writer import write_bolt_file
+from kvorum._member.wal.errors import SegmentLockedError, WALError
+from kvorum._member.wal.log import WAL, open_log
+from kvorum._member.wal.reader import read_log
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.integration.member.bootstrap.datadir_fixtures import (
     LOCAL_ID,
     PEER_URL,

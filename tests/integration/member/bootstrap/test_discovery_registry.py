@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common.types import MemberID
-from kvorum.member.bootstrap.discovery_registry import (
+from kvorum._common.types import MemberID
+from kvorum._member.bootstrap.discovery_registry import (
     DiscoveredMemberList,
     DiscoveryRegistryError,
     parse_cluster_size,

@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 import uvloop
 
-from kvorum.config import ServerConfig, parse_urls
-from kvorum.member.bootstrap.discovery_srv import discover_members_by_srv
-from kvorum.member.bootstrap.dns_resolver import DnsLookupError
-from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
-from kvorum.member.membership import compute_member_id
-from kvorum.member.server.bootstrap_result import BootstrapMembership
-from kvorum.member.server.errors import BadInitialClusterError
-from tests.harness.async_runner import async_test
-from tests.harness.dns_server import run_dns_server
+from harness.async_runner import async_test
+from harness.dns_server import run_dns_server
+from kvorum._member.bootstrap.discovery_srv import discover_members_by_srv
+from kvorum._member.bootstrap.dns_resolver import DnsLookupError
+from kvorum._member.bootstrap.new_cluster import resolve_new_cluster
+from kvorum._member.config import ServerConfig, parse_urls
+from kvorum._member.membership import compute_member_id
+from kvorum._member.server.bootstrap_result import BootstrapMembership
+from kvorum._member.server.errors import BadInitialClusterError
 from tests.integration.member.bootstrap.datadir_fixtures import make_member_config
 from tests.integration.member.bootstrap.network_fakes import FakeHttpClient
 

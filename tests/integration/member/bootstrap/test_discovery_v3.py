@@ -9,23 +9,23 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.backoff import Backoff
-from kvorum.common.types import MemberID
-from kvorum.config import ServerConfig, parse_urls
-from kvorum.member.bootstrap import discovery_v3
-from kvorum.member.bootstrap.discovery_v3 import register_and_wait_for_peers
-from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
-from kvorum.member.membership import compute_cluster_id, compute_member_id
-from kvorum.member.server.bootstrap_result import BootstrapMembership
-from kvorum.member.server.errors import BadInitialClusterError, DiscoveryError
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.async_grpc_client import GrpcChannel
-from tests.harness.async_runner import async_test
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.free_ports import free_port
-from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory
-from tests.harness.member_process import MemberProcess as MemberProcess
-from tests.harness.server_binaries import EtcdBinaries
+from harness.async_grpc_client import GrpcChannel
+from harness.async_runner import async_test
+from harness.certificates import CertificateAuthority
+from harness.free_ports import free_port
+from harness.member_process import FAST_ELECTION_FLAGS, MemberFactory
+from harness.member_process import MemberProcess as MemberProcess
+from harness.server_binaries import EtcdBinaries
+from kvorum._common.backoff import Backoff
+from kvorum._common.types import MemberID
+from kvorum._member.bootstrap import discovery_v3
+from kvorum._member.bootstrap.discovery_v3 import register_and_wait_for_peers
+from kvorum._member.bootstrap.new_cluster import resolve_new_cluster
+from kvorum._member.config import ServerConfig, parse_urls
+from kvorum._member.membership import compute_cluster_id, compute_member_id
+from kvorum._member.server.bootstrap_result import BootstrapMembership
+from kvorum._member.server.errors import BadInitialClusterError, DiscoveryError
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.integration.member.bootstrap.datadir_fixtures import make_member_config
 from tests.integration.member.bootstrap.network_fakes import FakeHttpClient, FakeResolver
 

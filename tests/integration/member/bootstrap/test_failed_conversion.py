@@ -7,14 +7,14 @@ from unittest.mock import patch
 
 import pytest
 
-from kvorum.cli.framework.errors import CommandError
-from kvorum.cli.utl import migrate
-from kvorum.cli.utl.data_dir_files import resolve_database_path
-from kvorum.config import ServerConfig
-from kvorum.member.backend import DB_FILE_NAME
-from kvorum.member.bootstrap import restart
-from kvorum.member.server.errors import LogLossError
-from kvorum.member.server.snapshots.bolt_import import import_bolt_database
+from kvorum._cli.framework.errors import CommandError
+from kvorum._cli.utl import migrate
+from kvorum._cli.utl.data_dir_files import resolve_database_path
+from kvorum._member.backend import DB_FILE_NAME
+from kvorum._member.bootstrap import restart
+from kvorum._member.config import ServerConfig
+from kvorum._member.server.errors import LogLossError
+from kvorum._member.server.snapshots.bolt_import import import_bolt_database
 from tests.integration.member.bootstrap.datadir_fixtures import boot_member, get_snap_dir
 from tests.integration.member.bootstrap.test_received_snapshot_recovery import (
     create_data_dir_behind_snapshot,

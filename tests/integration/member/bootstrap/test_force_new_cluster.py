@@ -6,13 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.config import ServerConfig
-from kvorum.member.bootstrap.force_new_cluster import ForceNewClusterLog, build_forced_cluster_log
-from kvorum.member.bootstrap.startup import BootState
-from kvorum.member.membership import ClusterMember, RaftCluster, conf_change_codec
-from kvorum.member.raft.codec import decode_conf_change, encode_conf_change
-from kvorum.member.raft.types import (
+from harness.fake_backend import InMemoryBackend
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.bootstrap.force_new_cluster import ForceNewClusterLog, build_forced_cluster_log
+from kvorum._member.bootstrap.startup import BootState
+from kvorum._member.config import ServerConfig
+from kvorum._member.membership import ClusterMember, RaftCluster, conf_change_codec
+from kvorum._member.raft.codec import decode_conf_change, encode_conf_change
+from kvorum._member.raft.types import (
     NONE,
     ConfChange,
     ConfChangeType,
@@ -20,12 +21,11 @@ from kvorum.member.raft.types import (
     EntryType,
     HardState,
 )
-from kvorum.member.server.apply.meta_bucket import write_consistent_index
-from kvorum.member.server.errors import BadDataDirectoryError, LogLossError
-from kvorum.member.server.repair.health import HealthState
-from kvorum.member.wal.reader import INITIAL_SNAPSHOT, ReadResult, read_log
-from kvorum.member.wal.snapshot_record import SnapshotRecord
-from tests.harness.fake_backend import InMemoryBackend
+from kvorum._member.server.apply.meta_bucket import write_consistent_index
+from kvorum._member.server.errors import BadDataDirectoryError, LogLossError
+from kvorum._member.server.repair.health import HealthState
+from kvorum._member.wal.reader import INITIAL_SNAPSHOT, ReadResult, read_log
+from kvorum._member.wal.snapshot_record import SnapshotRecord
 from tests.integration.member.bootstrap.datadir_fixtures import (
     LOCAL_ID,
     PEER_URL,

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.config import parse_urls
-from kvorum.member.membership import compute_member_id
-from kvorum.member.server.errors import BadInitialClusterError, StartError
-from tests.harness.free_ports import free_port
-from tests.harness.server_binaries import EtcdBinaries
+from harness.free_ports import free_port
+from harness.server_binaries import EtcdBinaries
+from kvorum._member.config import parse_urls
+from kvorum._member.membership import compute_member_id
+from kvorum._member.server.errors import BadInitialClusterError, StartError
 from tests.integration.member.bootstrap.datadir_fixtures import (
     LOCAL_ID,
     boot_member,

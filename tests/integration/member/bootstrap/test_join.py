@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.types import MemberID
-from kvorum.config import parse_urls
-from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
-from kvorum.member.bootstrap.join import join_existing_cluster
-from kvorum.member.bootstrap.startup import bootstrap
-from kvorum.member.bootstrap.url_match import UrlListComparator
-from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.http_client import HttpClientResponse
-from kvorum.member.raft.types import EMPTY_HARD_STATE, ConfState
-from kvorum.member.server.bootstrap_result import BootstrapMembership
-from kvorum.member.server.errors import ClusterJoinError
+from kvorum._common.types import MemberID
+from kvorum._member.bootstrap.initial_cluster import build_initial_cluster
+from kvorum._member.bootstrap.join import join_existing_cluster
+from kvorum._member.bootstrap.startup import bootstrap
+from kvorum._member.bootstrap.url_match import UrlListComparator
+from kvorum._member.config import parse_urls
+from kvorum._member.membership import ClusterMember
+from kvorum._member.peer.http_client import HttpClientResponse
+from kvorum._member.raft.types import EMPTY_HARD_STATE, ConfState
+from kvorum._member.server.bootstrap_result import BootstrapMembership
+from kvorum._member.server.errors import ClusterJoinError
 from tests.integration.member.bootstrap.datadir_fixtures import make_member_config
 from tests.integration.member.bootstrap.network_fakes import (
     FakeHttpClient,

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.utl.migrate import _convert_to_etcd
+from harness.embedded_member import async_test, make_member_config, run_member_with_config
+from harness.grpc_client import RANGE
+from kvorum._cli.utl.migrate import _convert_to_etcd
+from kvorum._hosting.provisioning.database_io import update_buckets
+from kvorum._member.backend import Bucket
+from kvorum._member.server.errors import BadDataDirectoryError
 from kvorum.embed import Member
-from kvorum.member.backend import Bucket
-from kvorum.member.server.errors import BadDataDirectoryError
-from kvorum.provisioning.database_io import update_buckets
-from tests.harness.embedded_member import async_test, make_member_config, run_member_with_config
-from tests.harness.grpc_client import RANGE
 
 
 @pytest.mark.realtime

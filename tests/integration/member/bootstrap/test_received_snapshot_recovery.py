@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import MemberID
-from kvorum.config import ServerConfig
-from kvorum.member.backend import Backend
-from kvorum.member.bootstrap import restart
-from kvorum.member.membership import ClusterMember
-from kvorum.member.raft.types import ConfState
-from kvorum.member.server.errors import BadDataDirectoryError
-from kvorum.member.snap.bolt_writer import write_bolt_file
+from kvorum._common.types import MemberID
+from kvorum._member.backend import Backend
+from kvorum._member.bootstrap import restart
+from kvorum._member.config import ServerConfig
+from kvorum._member.membership import ClusterMember
+from kvorum._member.raft.types import ConfState
+from kvorum._member.server.errors import BadDataDirectoryError
+from kvorum._member.snap.bolt_writer import write_bolt_file
 from tests.integration.member.bootstrap.datadir_fixtures import (
     LOCAL_ID,
     PEER_URL,

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.config import ServerConfig
-from kvorum.member.backend import DB_FILE_NAME
-from kvorum.member.raft.types import NONE, Entry, EntryType, HardState
-from kvorum.member.server.errors import LogLossError
-from kvorum.member.wal.reader import read_log
+from kvorum._member.backend import DB_FILE_NAME
+from kvorum._member.config import ServerConfig
+from kvorum._member.raft.types import NONE, Entry, EntryType, HardState
+from kvorum._member.server.errors import LogLossError
+from kvorum._member.wal.reader import read_log
 from tests.integration.member.bootstrap.datadir_fixtures import (
     boot_member,
     create_data_dir,

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvorum.member.bootstrap.url_match import UrlListComparator
+from kvorum._member.bootstrap.url_match import UrlListComparator
 from tests.integration.member.bootstrap.network_fakes import FakeResolver
 
 HOST_ADDRESSES = {"a.example": "10.0.0.1", "b.example": "10.0.0.2", "six.example": "fd00::1"}

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.member.backend.backend import RECORD_OVERHEAD_BYTES
-from kvorum.member.server import event_dispatcher
-from kvorum.member.server.consensus import apply_driver
-from kvorum.member.server.wiring import consensus
-from tests.harness.embedded_member import async_test
-from tests.harness.inprocess_cluster import InProcessNode, RequestFailedError, run_inprocess_cluster
-from tests.harness.stalled_backend_commits import stall_commits
+from harness.embedded_member import async_test
+from harness.inprocess_cluster import InProcessNode, RequestFailedError, run_inprocess_cluster
+from harness.stalled_backend_commits import stall_commits
+from kvorum._common import errors
+from kvorum._member.backend.backend import RECORD_OVERHEAD_BYTES
+from kvorum._member.server import event_dispatcher
+from kvorum._member.server.consensus import apply_driver
+from kvorum._member.server.wiring import consensus
 
 LIMIT_BYTES = 100_000
 LARGE_VALUE = "v" * 5_000

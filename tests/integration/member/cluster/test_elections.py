@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import LeaseID
-from kvorum.member.raft.tracker import ProgressTracker
-from kvorum.member.raft.types import ConfChange, ConfChangeType, MsgType
-from kvorum.member.server.consensus.raftnode import RaftNode
-from kvorum.member.server.event_dispatcher import EventDispatcher
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.embedded_member import async_test
-from tests.harness.inprocess_cluster import run_inprocess_cluster
+from harness.embedded_member import async_test
+from harness.inprocess_cluster import run_inprocess_cluster
+from kvorum._common.types import LeaseID
+from kvorum._member.raft.tracker import ProgressTracker
+from kvorum._member.raft.types import ConfChange, ConfChangeType, MsgType
+from kvorum._member.server.consensus.raftnode import RaftNode
+from kvorum._member.server.event_dispatcher import EventDispatcher
+from kvorum._wire.pb import etcdserverpb as pb
 
 
 @pytest.mark.interpreted_only

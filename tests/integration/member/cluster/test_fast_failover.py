@@ -10,19 +10,19 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import LeaseID
-from kvorum.member.raft.types import Entry, Message, MsgType, StateType
-from kvorum.member.server.consensus.request_codec import encode_request
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.embedded_member import async_test
-from tests.harness.inprocess_cluster import (
+from harness.embedded_member import async_test
+from harness.inprocess_cluster import (
     InProcessCluster,
     InProcessNode,
     RequestFailedError,
     run_inprocess_cluster,
 )
-from tests.harness.polling import HANG_SECONDS
+from harness.polling import HANG_SECONDS
+from kvorum._common import errors
+from kvorum._common.types import LeaseID
+from kvorum._member.raft.types import Entry, Message, MsgType, StateType
+from kvorum._member.server.consensus.request_codec import encode_request
+from kvorum._wire.pb import etcdserverpb as pb
 
 LEASE = LeaseID(7)
 SEVERAL_TICKS_SECONDS = 0.3

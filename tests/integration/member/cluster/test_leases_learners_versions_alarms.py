@@ -8,22 +8,22 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import LeaseID
-from kvorum.member.membership import conf_change_codec, reconfig_checks
-from kvorum.member.raft.types import Entry, EntryType
-from kvorum.member.server.consensus.proposer import NullCaller
-from kvorum.member.server.errors import LogLossError
-from kvorum.member.server.versions import manager
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.lenient_decoder import decode_leniently
-from tests.harness.embedded_member import async_test, txn_op
-from tests.harness.inprocess_cluster import (
+from harness.embedded_member import async_test, txn_op
+from harness.inprocess_cluster import (
     InProcessCluster,
     InProcessNode,
     RequestFailedError,
     run_inprocess_cluster,
 )
+from kvorum._common import errors
+from kvorum._common.types import LeaseID
+from kvorum._member.membership import conf_change_codec, reconfig_checks
+from kvorum._member.raft.types import Entry, EntryType
+from kvorum._member.server.consensus.proposer import NullCaller
+from kvorum._member.server.errors import LogLossError
+from kvorum._member.server.versions import manager
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb.lenient_decoder import decode_leniently
 from tests.unit.member.server.applier_harness import encode_v2_request
 
 LEASE_ID = LeaseID(7)
@@ -247,7 +247,7 @@ async def test_v2_requests_in_log_trigger_snapshot(tmp_path: Path, has_version: 
 async def test_version_is_raised_only_when_all_members_are_reachable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvorum.member.server.server.VERSION_CHECK_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr("kvorum._member.server.server.VERSION_CHECK_INTERVAL_SECONDS", 0.05)
     async with run_inprocess_cluster(tmp_path) as cluster:
         leader = await wait_for_primary_lessor(cluster)
         follower = cluster.get_followers(leader)[0]
@@ -276,7 +276,7 @@ async def test_version_is_raised_only_when_all_members_are_reachable(
 async def test_downgrade_persists_across_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvorum.member.server.server.VERSION_CHECK_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr("kvorum._member.server.server.VERSION_CHECK_INTERVAL_SECONDS", 0.05)
     async with run_inprocess_cluster(tmp_path, names="a") as cluster:
         node = await wait_for_primary_lessor(cluster)
         await cluster.wait_until("a version", lambda: node.server.state.cluster.version == "3.7.0")

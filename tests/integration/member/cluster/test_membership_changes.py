@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import MemberID
-from kvorum.member.membership import ClusterMember, conf_change_codec
-from kvorum.member.server import event_dispatcher
-from kvorum.member.server.errors import MemberRemovedError
-from tests.harness.embedded_member import async_test
-from tests.harness.inprocess_cluster import RequestFailedError, run_inprocess_cluster
+from harness.embedded_member import async_test
+from harness.inprocess_cluster import RequestFailedError, run_inprocess_cluster
+from kvorum._common import errors
+from kvorum._common.types import MemberID
+from kvorum._member.membership import ClusterMember, conf_change_codec
+from kvorum._member.server import event_dispatcher
+from kvorum._member.server.errors import MemberRemovedError
 
 
 @pytest.fixture(autouse=True)

@@ -8,17 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.ipc.exit_report import (
+from harness.embedded_member import async_test
+from harness.inprocess_socket_cluster import run_three_member_cluster
+from kvorum._member.ipc.exit_report import (
     EXIT_REPORT_PATH,
     MAX_REPORT_BYTES,
     MemberExitReport,
     decode_exit_report,
 )
-from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
-from kvorum.member.peer.http_client import HttpClient
-from kvorum.net.urls import urls_to_strings
-from tests.harness.embedded_member import async_test
-from tests.harness.inprocess_socket_cluster import run_three_member_cluster
+from kvorum._member.peer.handshake import CLUSTER_ID_HEADER
+from kvorum._member.peer.http_client import HttpClient
+from kvorum._wire.net.urls import urls_to_strings
 
 pytestmark = pytest.mark.realtime
 

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.config import server_config as config_module
-from kvorum.member.server.consensus import proposer as proposer_module
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.embedded_member import async_test
-from tests.harness.inprocess_cluster import RequestFailedError, run_inprocess_cluster
+from harness.embedded_member import async_test
+from harness.inprocess_cluster import RequestFailedError, run_inprocess_cluster
+from kvorum._common import errors
+from kvorum._member.config import server_config as config_module
+from kvorum._member.server.consensus import proposer as proposer_module
+from kvorum._wire.pb import etcdserverpb as pb
 
 
 @async_test

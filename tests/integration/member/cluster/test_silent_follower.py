@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvorum.member.raft.progress import ProgressState
-from tests.harness.embedded_member import async_test
-from tests.harness.inprocess_cluster import run_inprocess_cluster
+from harness.embedded_member import async_test
+from harness.inprocess_cluster import run_inprocess_cluster
+from kvorum._member.raft.progress import ProgressState
 
 
 @async_test

@@ -14,23 +14,23 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import failpoint
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.http2.server.http_messages import HttpRequest
-from kvorum.member.membership import ClusterMember
-from kvorum.member.raft.types import Message, MsgType, Snapshot, SnapshotMetadata
-from kvorum.member.server.consensus import apply_driver, log_persister, raftnode
-from kvorum.member.server.disk import wal_writer
-from kvorum.member.server.snapshots import index_subprocess, install, sender
-from kvorum.member.server.snapshots.install import SnapshotInstaller
-from kvorum.member.snap.errors import SnapError
-from kvorum.pb import etcdserverpb as pb
-from tests.harness import fake_network
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import async_test
-from tests.harness.flatten_chunks import flatten_chunks
-from tests.harness.inprocess_cluster import InProcessCluster, InProcessNode, run_inprocess_cluster
-from tests.harness.polling import HANG_SECONDS
+from harness import fake_network
+from harness.async_runner import poll_until
+from harness.embedded_member import async_test
+from harness.flatten_chunks import flatten_chunks
+from harness.inprocess_cluster import InProcessCluster, InProcessNode, run_inprocess_cluster
+from harness.polling import HANG_SECONDS
+from kvorum._common import failpoint
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.membership import ClusterMember
+from kvorum._member.raft.types import Message, MsgType, Snapshot, SnapshotMetadata
+from kvorum._member.server.consensus import apply_driver, log_persister, raftnode
+from kvorum._member.server.disk import wal_writer
+from kvorum._member.server.snapshots import index_subprocess, install, sender
+from kvorum._member.server.snapshots.install import SnapshotInstaller
+from kvorum._member.snap.errors import SnapError
+from kvorum._wire.http2.server.http_messages import HttpRequest
+from kvorum._wire.pb import etcdserverpb as pb
 
 
 @pytest.fixture(params=["bolt", "image"], autouse=True)

@@ -9,15 +9,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.member.backend import BackendError
-from tests.harness.embedded_member import async_test
-from tests.harness.grpc_client import HASH_KV, MEMBER_LIST, PUT, RANGE, STATUS
-from tests.harness.grpc_client import GrpcClient as RawClient
-from tests.harness.inprocess_cluster import run_inprocess_cluster
-from tests.harness.inprocess_socket_cluster import ThreeMemberCluster, run_three_member_cluster
-from tests.harness.member_process import MemberFactory
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.process_cluster import start_cluster, wait_for_leader
+from harness.embedded_member import async_test
+from harness.grpc_client import HASH_KV, MEMBER_LIST, PUT, RANGE, STATUS
+from harness.grpc_client import GrpcClient as RawClient
+from harness.inprocess_cluster import run_inprocess_cluster
+from harness.inprocess_socket_cluster import ThreeMemberCluster, run_three_member_cluster
+from harness.member_process import MemberFactory
+from harness.polling import HANG_SECONDS
+from harness.process_cluster import start_cluster, wait_for_leader
+from kvorum._member.backend import BackendError
 
 pytestmark = pytest.mark.realtime
 
@@ -85,9 +85,9 @@ async def test_lagging_member_receives_snapshot_over_socket(tmp_path: Path) -> N
 async def test_entries_stay_in_memory_until_all_members_have_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvorum.member.server.server.COMPARE_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr("kvorum._member.server.server.COMPARE_INTERVAL_SECONDS", 0.05)
     # A peer's delayed comparison would load the evicted entries again, which pauses evictions.
-    monkeypatch.setattr("kvorum.member.server.repair.service.COMPARE_INTERVAL_SECONDS", 3600)
+    monkeypatch.setattr("kvorum._member.server.repair.service.COMPARE_INTERVAL_SECONDS", 3600)
     async with run_three_member_cluster(tmp_path) as cluster:
         server = cluster.members["a"].server
         storage = server.maintenance.snapshots.storage

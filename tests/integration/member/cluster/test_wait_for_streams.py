@@ -8,11 +8,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.member.api import peer_transport_setup
-from kvorum.member.peer.peers import Peer
-from kvorum.member.peer.stream_writer import StreamWriter
-from tests.harness.async_runner import async_test, poll_until
-from tests.harness.inprocess_socket_cluster import run_three_member_cluster
+from harness.async_runner import async_test, poll_until
+from harness.inprocess_socket_cluster import run_three_member_cluster
+from kvorum._member.api import peer_transport_setup
+from kvorum._member.peer.peers import Peer
+from kvorum._member.peer.stream_writer import StreamWriter
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.async_runner import async_test, poll_until
+from harness.async_runner import async_test, poll_until
 from tests.integration.member.peer.transport_harness import FAST_TIMING, start_nodes
 
 pytestmark = pytest.mark.realtime

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.net.dialer import Dialer
-from tests.harness.async_runner import async_test, poll_until
+from harness.async_runner import async_test, poll_until
+from kvorum._wire.net.dialer import Dialer
 from tests.integration.member.peer.transport_harness import FAST_TIMING, PeerTransportHarness
 
 

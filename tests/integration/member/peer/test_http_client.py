@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.peer.http_client import HttpClient, HttpClientResponse
-from kvorum.member.peer.http_connection import MAX_HEADER_BYTES
-from kvorum.member.peer.http_errors import HttpClientError, ResponseTooLargeError
-from tests.harness.async_runner import async_test, poll_until, run_async
-from tests.harness.polling import HANG_SECONDS
+from harness.async_runner import async_test, poll_until, run_async
+from harness.polling import HANG_SECONDS
+from kvorum._member.peer.http_client import HttpClient, HttpClientResponse
+from kvorum._member.peer.http_connection import MAX_HEADER_BYTES
+from kvorum._member.peer.http_errors import HttpClientError, ResponseTooLargeError
 from tests.integration.member.peer.fake_servers import (
     ScriptedHttpServer,
     run_scripted_server,

@@ -11,19 +11,19 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.http2.server import HttpRequest, HttpResponse
-from kvorum.member.peer.handshake import (
+from harness.async_runner import async_test, poll_until, run_async
+from kvorum._member.peer.handshake import (
     ClusterLineageID,
     LocalIdentity,
     check_compatibility,
     parse_member_id,
 )
-from kvorum.member.peer.http_client import HttpClientResponse
-from kvorum.member.peer.rafthttp import MAX_REMOTES
-from kvorum.member.raft import codec
-from kvorum.member.raft.types import Message, MsgType
+from kvorum._member.peer.http_client import HttpClientResponse
+from kvorum._member.peer.rafthttp import MAX_REMOTES
+from kvorum._member.raft import codec
+from kvorum._member.raft.types import Message, MsgType
+from kvorum._wire.http2.server import HttpRequest, HttpResponse
 from kvorum.version import ETCD_VERSION
-from tests.harness.async_runner import async_test, poll_until, run_async
 from tests.integration.member.peer.fake_servers import run_scripted_server
 from tests.integration.member.peer.transport_harness import (
     CLUSTER_ID,

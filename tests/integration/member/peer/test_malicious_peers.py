@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.peer.message_codec import encode_framed_message
-from kvorum.member.raft.types import Message, MsgType
-from tests.harness.async_runner import async_test, poll_until
+from harness.async_runner import async_test, poll_until
+from kvorum._member.peer.message_codec import encode_framed_message
+from kvorum._member.raft.types import Message, MsgType
 from tests.integration.member.peer.transport_harness import (
     CLUSTER_ID,
     FAST_TIMING,

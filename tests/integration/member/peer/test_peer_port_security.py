@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.server.repair.serve_db import MAX_RECEIVERS
-from tests.harness.grpc_client import PUT, STATUS, GrpcClient
-from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS, wait_for
+from harness.grpc_client import PUT, STATUS, GrpcClient
+from harness.member_process import MemberFactory, MemberProcess
+from harness.polling import HANG_SECONDS, wait_for
+from kvorum._member.server.repair.serve_db import MAX_RECEIVERS
 
 pytestmark = pytest.mark.realtime
 

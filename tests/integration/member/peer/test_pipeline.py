@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.peer.http_client import HttpClientResponse
-from kvorum.member.peer.pipeline import MAX_QUEUED_MESSAGES, MAX_WORKERS
-from kvorum.member.raft.codec import decode_message
-from kvorum.member.raft.types import Message
-from tests.harness.async_runner import async_test, poll_until
+from harness.async_runner import async_test, poll_until
+from kvorum._member.peer.http_client import HttpClientResponse
+from kvorum._member.peer.pipeline import MAX_QUEUED_MESSAGES, MAX_WORKERS
+from kvorum._member.raft.codec import decode_message
+from kvorum._member.raft.types import Message
 from tests.integration.member.peer.transport_harness import PeerTransportHarness
 
 pytestmark = pytest.mark.realtime

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.peer import handshake, reverse_dial
-from kvorum.member.peer.handshake import DB_FORMAT_HEADER, LocalIdentity
-from kvorum.member.peer.http_client import HttpClient
-from tests.harness.async_runner import async_test, poll_until
-from tests.harness.polling import HANG_SECONDS
+from harness.async_runner import async_test, poll_until
+from harness.polling import HANG_SECONDS
+from kvorum._member.peer import handshake, reverse_dial
+from kvorum._member.peer.handshake import DB_FORMAT_HEADER, LocalIdentity
+from kvorum._member.peer.http_client import HttpClient
 from tests.integration.member.peer.fake_servers import run_tcp_server
 from tests.integration.member.peer.test_snapshot_transfer import generate_blocks, set_fake_database
 from tests.integration.member.peer.transport_harness import (

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 from google_crc32c import value as crc32c
 
-from kvorum.member.backend.raw_file_copy import RAW_COPY_FORMAT
-from kvorum.member.peer import handshake, snapshot_receiver, snapshot_sender
-from kvorum.member.peer.message_codec import encode_framed_message
-from kvorum.member.peer.snapshot_sender import RAW_DB_PATH
-from kvorum.member.raft import codec
-from kvorum.member.snap.errors import SnapError
-from tests.harness.async_runner import async_test, poll_until, run_async
+from harness.async_runner import async_test, poll_until, run_async
+from kvorum._member.backend.raw_file_copy import RAW_COPY_FORMAT
+from kvorum._member.peer import handshake, snapshot_receiver, snapshot_sender
+from kvorum._member.peer.message_codec import encode_framed_message
+from kvorum._member.peer.snapshot_sender import RAW_DB_PATH
+from kvorum._member.raft import codec
+from kvorum._member.snap.errors import SnapError
 from tests.integration.member.peer.fake_servers import ScriptedHttpServer
 from tests.integration.member.peer.transport_harness import (
     CLUSTER_ID,

@@ -9,18 +9,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.member.peer import message_codec, msgapp_codec
-from kvorum.member.peer.frame_decoder import FrameDecoder
-from kvorum.member.peer.message_codec import MessageDecoder, MessageEncoder, encode_framed_message
-from kvorum.member.peer.msgapp_codec import (
+from kvorum._member.peer import message_codec, msgapp_codec
+from kvorum._member.peer.frame_decoder import FrameDecoder
+from kvorum._member.peer.message_codec import MessageDecoder, MessageEncoder, encode_framed_message
+from kvorum._member.peer.msgapp_codec import (
     MAX_ENTRIES,
     EncodedEntriesCache,
     MsgAppDecoder,
     MsgAppEncoder,
 )
-from kvorum.member.raft import codec
-from kvorum.member.raft.errors import DecodeError
-from kvorum.member.raft.types import Entry, EntryType, Message, MsgType
+from kvorum._member.raft import codec
+from kvorum._member.raft.errors import DecodeError
+from kvorum._member.raft.types import Entry, EntryType, Message, MsgType
 
 LOCAL_ID, SENDER_ID = 0x8E9E05C52164694D, 0x1A2B3C
 

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.peer import stream_writer
-from kvorum.member.peer.http_handler import PEER_LIMITS
-from kvorum.member.peer.stream_writer import MAX_QUEUED_MESSAGES
-from kvorum.member.raft.types import Entry, Message, MsgType
-from tests.harness.async_runner import async_test, poll_until
-from tests.harness.free_ports import free_port
-from tests.harness.socket_blackhole import drop_incoming_packets
+from harness.async_runner import async_test, poll_until
+from harness.free_ports import free_port
+from harness.socket_blackhole import drop_incoming_packets
+from kvorum._member.peer import stream_writer
+from kvorum._member.peer.http_handler import PEER_LIMITS
+from kvorum._member.peer.stream_writer import MAX_QUEUED_MESSAGES
+from kvorum._member.raft.types import Entry, Message, MsgType
 from tests.integration.member.peer.fake_servers import run_tcp_server
 from tests.integration.member.peer.transport_harness import (
     FAST_TIMING,

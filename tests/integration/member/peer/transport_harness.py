@@ -9,28 +9,28 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Self
 
-from kvorum.common.log import DEBUG, Logger, SharedLoggerState
-from kvorum.common.metrics.definitions import MemberMetricGroups
-from kvorum.http2.core import Limits
-from kvorum.http2.server import GrpcServer
-from kvorum.member.peer.handshake import ClusterLineageID
-from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.peer.http_handler import (
+from harness.async_runner import poll_until
+from harness.free_ports import free_port
+from kvorum._common.log import DEBUG, Logger, SharedLoggerState
+from kvorum._common.metrics.definitions import MemberMetricGroups
+from kvorum._member.peer.handshake import ClusterLineageID
+from kvorum._member.peer.http_client import HttpClient
+from kvorum._member.peer.http_handler import (
     PEER_LIMITS,
     PeerHttpHandler,
     is_reverse_dial_upgrade,
     should_stream_body,
 )
-from kvorum.member.peer.rafthttp import RaftHttpTransport
-from kvorum.member.peer.transport_context import TransportTiming
-from kvorum.member.peer.transport_interface import (
+from kvorum._member.peer.rafthttp import RaftHttpTransport
+from kvorum._member.peer.transport_context import TransportTiming
+from kvorum._member.peer.transport_interface import (
     OutgoingSnapshot,
     SenderRemovedError,
     WrongRecipientError,
 )
-from kvorum.member.raft.types import Entry, Message, MsgType, Snapshot, SnapshotMetadata
-from tests.harness.async_runner import poll_until
-from tests.harness.free_ports import free_port
+from kvorum._member.raft.types import Entry, Message, MsgType, Snapshot, SnapshotMetadata
+from kvorum._wire.http2.core import Limits
+from kvorum._wire.http2.server import GrpcServer
 
 CLUSTER_ID = 0xC1C1
 FAST_TIMING = TransportTiming(dial=1.0, idle=1.0, heartbeat=0.2, redial=0.02, probe=0.05)

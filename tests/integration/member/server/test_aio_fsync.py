@@ -12,20 +12,20 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.member.server.disk import wal_writer
-from kvorum.member.server.disk.aio_fsync import AioFileSyncer, SyncCallback
-from kvorum.member.wal.errors import WALWriteError
-from tests.harness.embedded_member import (
+from harness.embedded_member import (
     async_test,
     make_member_config,
     run_member_with_config,
     start_member_and_client,
     to_grpc_status,
 )
-from tests.harness.grpc_client import PUT, RANGE
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.prerequisites import require_prerequisite
+from harness.grpc_client import PUT, RANGE
+from harness.polling import HANG_SECONDS
+from harness.prerequisites import require_prerequisite
+from kvorum._common import errors
+from kvorum._member.server.disk import wal_writer
+from kvorum._member.server.disk.aio_fsync import AioFileSyncer, SyncCallback
+from kvorum._member.wal.errors import WALWriteError
 
 pytestmark = [pytest.mark.interpreted_only, pytest.mark.realtime]
 

@@ -16,19 +16,8 @@ from urllib.request import urlopen
 import pytest
 
 import kvorum
-from kvorum.common import errors, failpoint
-from kvorum.config import server_config as config_module
-from kvorum.embed import Member
-from kvorum.member.backend import committer
-from kvorum.member.backend.derived_index_file import KeyIndexFile
-from kvorum.member.server import event_dispatcher
-from kvorum.member.server import server as server_module
-from kvorum.member.server.disk.aio_fsync import AioFileSyncer
-from kvorum.member.server.maintenance import index_flush
-from kvorum.member.wal.errors import WALWriteError
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import (
+from harness.async_runner import poll_until
+from harness.embedded_member import (
     async_test,
     make_member_config,
     run_embedded_member,
@@ -36,7 +25,7 @@ from tests.harness.embedded_member import (
     to_grpc_status,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     COMPACT,
     DEFRAGMENT,
     DELETE_RANGE,
@@ -45,8 +34,19 @@ from tests.harness.grpc_client import (
     PUT,
     RANGE,
 )
-from tests.harness.grpc_streams import open_server_stream
-from tests.harness.polling import HANG_SECONDS
+from harness.grpc_streams import open_server_stream
+from harness.polling import HANG_SECONDS
+from kvorum._common import errors, failpoint
+from kvorum._member.backend import committer
+from kvorum._member.backend.derived_index_file import KeyIndexFile
+from kvorum._member.config import server_config as config_module
+from kvorum._member.server import event_dispatcher
+from kvorum._member.server import server as server_module
+from kvorum._member.server.disk.aio_fsync import AioFileSyncer
+from kvorum._member.server.maintenance import index_flush
+from kvorum._member.wal.errors import WALWriteError
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum.embed import Member
 
 pytestmark = pytest.mark.realtime
 
@@ -328,7 +328,7 @@ async def test_disk_error_during_startup_fails_start_without_data_loss(
         raise OSError(5, "Input/output error")
 
     with monkeypatch.context() as patch:
-        patch.setattr("kvorum.member.wal.log.sync_data", fail_sync)
+        patch.setattr("kvorum._member.wal.log.sync_data", fail_sync)
         # Disable kernel AIO, so that the sync runs in the WAL thread.
         patch.setattr(AioFileSyncer, "open_if_supported", lambda loop: None)
         for _ in range(2):

@@ -9,19 +9,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvorum.http2.core import RpcError
-from kvorum.member.server import server as server_module
-from kvorum.member.server.maintenance import index_flush
-from kvorum.member.server.snapshots import snapshotter
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import (
+from harness.async_runner import poll_until
+from harness.embedded_member import (
     async_test,
     make_member_config,
     run_embedded_member,
     run_member_with_config,
     txn_op,
 )
-from tests.harness.grpc_client import LEASE_GRANT, PUT, STATUS, TXN
+from harness.grpc_client import LEASE_GRANT, PUT, STATUS, TXN
+from kvorum._member.server import server as server_module
+from kvorum._member.server.maintenance import index_flush
+from kvorum._member.server.snapshots import snapshotter
+from kvorum._wire.http2.core import RpcError
 
 pytestmark = pytest.mark.realtime
 

@@ -13,16 +13,13 @@ from typing import Any
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
 
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import raftpb
-from kvorum.pb.wire_encoding import encode_delimited
-from tests.harness.embedded_member import (
+from harness.embedded_member import (
     async_test,
     make_member_config,
     run_member_with_config,
     txn_op,
 )
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     ALARM,
     COMPACT,
     DELETE_RANGE,
@@ -32,8 +29,11 @@ from tests.harness.grpc_client import (
     TXN,
     RpcMethod,
 )
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.wal_frames import ENTRY, read_wal_frames
+from harness.polling import HANG_SECONDS
+from harness.wal_frames import ENTRY, read_wal_frames
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import raftpb
+from kvorum._wire.pb.wire_encoding import encode_delimited
 
 OVERFLOWING_VARINT = b"\xff" * 9 + b"\x7f"
 """The varint encoding of -1, with extra bits set in the last byte so that the value overflows 64

@@ -12,17 +12,17 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.types import LeaseID
-from kvorum.config import parse_feature_gates
-from kvorum.member.lease.lessor import Lease
-from kvorum.member.server.consensus.proposer import NullCaller
-from kvorum.member.server.server import Server
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.async_runner import async_test
-from tests.harness.fake_network import FakePeerTransport
-from tests.harness.inprocess_cluster import InProcessCluster, InProcessNode, run_inprocess_cluster
-from tests.harness.lease_checkpoints import age_and_checkpoint_lease, age_lease
-from tests.harness.random_seeds import parametrize_seeds
+from harness.async_runner import async_test
+from harness.fake_network import FakePeerTransport
+from harness.inprocess_cluster import InProcessCluster, InProcessNode, run_inprocess_cluster
+from harness.lease_checkpoints import age_and_checkpoint_lease, age_lease
+from harness.random_seeds import parametrize_seeds
+from kvorum._common.types import LeaseID
+from kvorum._member.config import parse_feature_gates
+from kvorum._member.lease.lessor import Lease
+from kvorum._member.server.consensus.proposer import NullCaller
+from kvorum._member.server.server import Server
+from kvorum._wire.pb import etcdserverpb as pb
 
 pytestmark = pytest.mark.realtime
 

@@ -8,15 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import ANONYMOUS
-from kvorum.http2.core import RpcError
-from kvorum.member.api.rpc.kv import KVService
-from kvorum.member.api.rpc.lease import LeaseService
-from kvorum.member.server.kv.request_parser import from_message
-from kvorum.member.server.server import Server
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.embedded_member import (
+from harness.embedded_member import (
     MemberClient,
     async_test,
     make_member_config,
@@ -25,7 +17,7 @@ from tests.harness.embedded_member import (
     to_grpc_status,
     txn_op,
 )
-from tests.harness.grpc_client import (
+from harness.grpc_client import (
     ALARM,
     COMPACT,
     DEFRAGMENT,
@@ -37,6 +29,14 @@ from tests.harness.grpc_client import (
     STATUS,
     TXN,
 )
+from kvorum._common import errors
+from kvorum._common.types import ANONYMOUS
+from kvorum._member.api.rpc.kv import KVService
+from kvorum._member.api.rpc.lease import LeaseService
+from kvorum._member.server.kv.request_parser import from_message
+from kvorum._member.server.server import Server
+from kvorum._wire.http2.core import RpcError
+from kvorum._wire.pb import etcdserverpb as pb
 
 pytestmark = pytest.mark.realtime
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.current_process import release_memory_to_os
+from harness.embedded_member import MemberClient, async_test, run_embedded_member
+from harness.grpc_client import COMPACT
+from kvorum._common.current_process import release_memory_to_os
 from kvorum.embed import Member
-from tests.harness.embedded_member import MemberClient, async_test, run_embedded_member
-from tests.harness.grpc_client import COMPACT
 
 ROUNDS = 100
 

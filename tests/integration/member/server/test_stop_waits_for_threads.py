@@ -11,13 +11,13 @@ from unittest.mock import patch
 
 import pytest
 
-from kvorum.common.fsync import durable_rename
-from kvorum.common.thread_pool import run_in_thread_to_completion
+from harness.async_runner import poll_until
+from harness.embedded_member import async_test, make_member_config, run_embedded_member
+from kvorum._common.fsync import durable_rename
+from kvorum._common.thread_pool import run_in_thread_to_completion
+from kvorum._member.backend.errors import DatabaseLockedError
+from kvorum._member.server.repair import datadir_manifest
 from kvorum.embed import Member
-from kvorum.member.backend.errors import DatabaseLockedError
-from kvorum.member.server.repair import datadir_manifest
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import async_test, make_member_config, run_embedded_member
 
 
 @asynccontextmanager

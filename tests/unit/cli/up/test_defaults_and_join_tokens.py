@@ -6,15 +6,19 @@ import os
 
 import pytest
 
-from kvorum.cli.up.finish_setup import describe_fault_tolerance, expects_more_members
-from kvorum.cli.up.flags import build_parser
-from kvorum.provisioning.default_settings import (
+from kvorum._cli.up.finish_setup import describe_fault_tolerance, expects_more_members
+from kvorum._cli.up.flags import build_parser
+from kvorum._hosting.provisioning.default_settings import (
     choose_addresses,
     choose_member_name,
 )
-from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.join_token import NO_CA_HASH, generate_join_token, parse_join_token
-from kvorum.provisioning.member_dir import get_default_member_path
+from kvorum._hosting.provisioning.errors import SetupError
+from kvorum._hosting.provisioning.join_token import (
+    NO_CA_HASH,
+    generate_join_token,
+    parse_join_token,
+)
+from kvorum._hosting.provisioning.member_dir import get_default_member_path
 
 CA_HASH = bytes(range(16))
 

@@ -6,11 +6,11 @@ import socket
 
 import pytest
 
-from kvorum.cli.up import join
-from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.join_token import NO_CA_HASH, generate_join_token
-from tests.harness.free_ports import free_port
-from tests.harness.slow_dns import patch_resolver
+from harness.free_ports import free_port
+from harness.slow_dns import patch_resolver
+from kvorum._cli.up import join
+from kvorum._hosting.provisioning.errors import SetupError
+from kvorum._hosting.provisioning.join_token import NO_CA_HASH, generate_join_token
 
 pytestmark = pytest.mark.realtime
 

@@ -7,7 +7,7 @@ import base64
 
 import pytest
 
-from kvorum.provisioning.join_crypto import (
+from kvorum._hosting.provisioning.join_crypto import (
     decrypt_join_response,
     encrypt_join_response,
     generate_private_key,

@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import log
-from kvorum.common.log_sinks import StdioLogSink
-from tests.harness.compiled_module_list import ROOT, list_compiled_modules
-from tests.harness.server_binaries import EtcdBinaries
+from harness.compiled_module_list import ROOT, list_compiled_modules
+from harness.server_binaries import EtcdBinaries
+from kvorum._common import log
+from kvorum._common.log_sinks import StdioLogSink
 
 TIMESTAMP_PATTERN = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(Z|[+-]\d{4})")
 

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.log_sinks import (
+from harness.polling import HANG_SECONDS
+from kvorum._common.log_sinks import (
     JournaldLogSink,
     LogRotationConfig,
     RotatingFileSink,
     StdioLogSink,
     encode_journal_entry,
 )
-from tests.harness.polling import HANG_SECONDS
 
 LINE = b"x" * 99 + b"\n"
 
@@ -164,7 +164,7 @@ def test_stream_sink_waits_for_slow_reader() -> None:
 
 
 def test_stream_sink_drops_line_when_reader_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.common.log_sinks.STALL_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr("kvorum._common.log_sinks.STALL_TIMEOUT_SECONDS", 0.01)
     read_fd, write_fd = os.pipe()
     os.set_blocking(write_fd, False)
     sink = StdioLogSink(write_fd)

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvorum.common.types import MemberID
-from kvorum.member.alarm import AlarmStore, get_alarm_name
-from kvorum.pb import etcdserverpb as pb
+from kvorum._common.types import MemberID
+from kvorum._member.alarm import AlarmStore, get_alarm_name
+from kvorum._wire.pb import etcdserverpb as pb
 
 MEMBER_1, MEMBER_2 = MemberID(1), MemberID(2**64 - 1)
 

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Coroutine
 from unittest.mock import Mock
 
-from kvorum.common.types import UNAUTHENTICATED_PRINCIPAL
-from kvorum.http2.core import frames
-from kvorum.http2.server import GrpcMethod
-from kvorum.http2.server.memory_budget import MemoryBudget
-from kvorum.member.api.method_table import MethodAccessLevel, StreamingKind
-from kvorum.member.api.rpc.auth_interceptor import AuthInterceptor
-from tests.harness.embedded_member import async_test
-from tests.integration.http2.connection_driver import InMemoryHttp2Client
+from harness.embedded_member import async_test
+from kvorum._common.types import UNAUTHENTICATED_PRINCIPAL
+from kvorum._member.api.method_table import MethodAccessLevel, StreamingKind
+from kvorum._member.api.rpc.auth_interceptor import AuthInterceptor
+from kvorum._wire.http2.core import frames
+from kvorum._wire.http2.server import GrpcMethod
+from kvorum._wire.http2.server.memory_budget import MemoryBudget
+from tests.integration.wire.http2.connection_driver import InMemoryHttp2Client
 
 
 @async_test

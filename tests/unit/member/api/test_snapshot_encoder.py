@@ -8,8 +8,8 @@ from itertools import pairwise
 
 import pytest
 
-from kvorum.member.api.rpc.snapshot import BLOCK_BYTES, _SnapshotEncoder
-from kvorum.pb import etcdserverpb as pb
+from kvorum._member.api.rpc.snapshot import BLOCK_BYTES, _SnapshotEncoder
+from kvorum._wire.pb import etcdserverpb as pb
 
 
 @pytest.mark.parametrize("version", ["", "3.7.0"])

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from kvorum.common.types import Principal
-from kvorum.member.auth import ROOT, AuthStore
-from kvorum.pb import authpb
-from kvorum.pb import etcdserverpb as pb
+from kvorum._common.types import Principal
+from kvorum._member.auth import ROOT, AuthStore
+from kvorum._wire.pb import authpb
+from kvorum._wire.pb import etcdserverpb as pb
 
 READ, WRITE, READWRITE = 0, 1, 2
 PASSWORD_HASH = "JDJhJDA0JA=="  # the bcrypt prefix "$2a$04$", encoded in base64

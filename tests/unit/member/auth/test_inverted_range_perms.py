@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.member.auth.inverted_range_perms import PermissionIntervalTree
+from kvorum._member.auth.inverted_range_perms import PermissionIntervalTree
 
 ETCD_VECTORS = [
     (

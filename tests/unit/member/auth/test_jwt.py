@@ -20,8 +20,8 @@ from cryptography.hazmat.primitives.serialization import (
     PublicFormat,
 )
 
-from kvorum.common.types import Principal
-from kvorum.member.auth.jwt import (
+from kvorum._common.types import Principal
+from kvorum._member.auth.jwt import (
     SIGN_METHODS,
     JwtKeys,
     JwtOptions,

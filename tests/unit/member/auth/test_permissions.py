@@ -10,22 +10,22 @@ from unittest.mock import patch
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import (
+from kvorum._common import errors
+from kvorum._common.types import (
     INVALID_TOKEN_PRINCIPAL,
     UNAUTHENTICATED_PRINCIPAL,
     LeaseID,
     Principal,
 )
-from kvorum.member.auth import AuthStore
-from kvorum.member.backend import Backend
-from kvorum.member.mvcc.revision import encode_rev_key
-from kvorum.member.mvcc.store_reader import StoreReader
-from kvorum.member.server.consensus.request_codec import REQUEST_TAGS
-from kvorum.member.server.kv.key_access import KV_REQUEST_KINDS, get_key_accesses
-from kvorum.member.server.kv.permissions import PermissionChecker
-from kvorum.member.server.kv.request_parser import from_message
-from kvorum.pb import etcdserverpb as pb
+from kvorum._member.auth import AuthStore
+from kvorum._member.backend import Backend
+from kvorum._member.mvcc.revision import encode_rev_key
+from kvorum._member.mvcc.store_reader import StoreReader
+from kvorum._member.server.consensus.request_codec import REQUEST_TAGS
+from kvorum._member.server.kv.key_access import KV_REQUEST_KINDS, get_key_accesses
+from kvorum._member.server.kv.permissions import PermissionChecker
+from kvorum._member.server.kv.request_parser import from_message
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.auth.auth_store_helpers import (
     READ,
     READWRITE,

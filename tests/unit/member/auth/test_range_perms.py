@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common.key_ranges import KeyRangeSet
-from kvorum.member.auth import UserPermissions
+from kvorum._common.key_ranges import KeyRangeSet
+from kvorum._member.auth import UserPermissions
 from tests.unit.member.auth.auth_store_helpers import READ, READWRITE, WRITE, make_permission
 
 ALPHABET = b"\x00ab\xff"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common.types import Index, Principal
-from kvorum.member.auth import SimpleTokenProvider, tokens
-from kvorum.member.auth.tokens import generate_token_prefix
+from kvorum._common.types import Index, Principal
+from kvorum._member.auth import SimpleTokenProvider, tokens
+from kvorum._member.auth.tokens import generate_token_prefix
 
 TTL_SECONDS = 300
 

@@ -7,17 +7,17 @@ from collections.abc import Callable
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.errors import EtcdError
-from kvorum.common.types import (
+from kvorum._common import errors
+from kvorum._common.errors import EtcdError
+from kvorum._common.types import (
     ANONYMOUS,
     INVALID_TOKEN_PRINCIPAL,
     UNAUTHENTICATED_PRINCIPAL,
     Principal,
 )
-from kvorum.member.auth import ROOT, AuthStore
-from kvorum.member.auth.store import NoPasswordUserError, check_authenticated
-from kvorum.pb import etcdserverpb as pb
+from kvorum._member.auth import ROOT, AuthStore
+from kvorum._member.auth.store import NoPasswordUserError, check_authenticated
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.auth.auth_store_helpers import (
     PASSWORD_HASH,
     READ,

@@ -10,11 +10,11 @@ import google_crc32c
 import lmdb
 import pytest
 
-from kvorum.member.backend import Backend, Bucket, CommitError
-from kvorum.member.backend import bulk_load as bulk_module
-from kvorum.member.backend.bulk_load import BucketItems, write_database
-from kvorum.member.backend.database import Database
-from kvorum.member.backend.hash import hash_view
+from kvorum._member.backend import Backend, Bucket, CommitError
+from kvorum._member.backend import bulk_load as bulk_module
+from kvorum._member.backend.bulk_load import BucketItems, write_database
+from kvorum._member.backend.database import Database
+from kvorum._member.backend.hash import hash_view
 
 
 def generate_items() -> Iterator[tuple[str, bytes, bytes]]:

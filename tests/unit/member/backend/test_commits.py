@@ -12,8 +12,15 @@ from typing import Any
 import lmdb
 import pytest
 
-from kvorum.common import failpoint
-from kvorum.member.backend import (
+from harness.backend_helpers import (
+    COMMIT_FAILPOINTS,
+    observe_backend,
+    read_meta_bucket,
+    run_with_backend,
+)
+from harness.polling import HANG_SECONDS
+from kvorum._common import failpoint
+from kvorum._member.backend import (
     Backend,
     BackendError,
     Bucket,
@@ -21,16 +28,9 @@ from kvorum.member.backend import (
     ReadView,
     ViewClosedError,
 )
-from kvorum.member.backend.backend import RECORD_OVERHEAD_BYTES
-from kvorum.member.backend.committer import SMALL_COMMIT_BYTES, CommitBatches
-from kvorum.member.backend.database import Database, DatabaseSizes
-from tests.harness.backend_helpers import (
-    COMMIT_FAILPOINTS,
-    observe_backend,
-    read_meta_bucket,
-    run_with_backend,
-)
-from tests.harness.polling import HANG_SECONDS
+from kvorum._member.backend.backend import RECORD_OVERHEAD_BYTES
+from kvorum._member.backend.committer import SMALL_COMMIT_BYTES, CommitBatches
+from kvorum._member.backend.database import Database, DatabaseSizes
 
 
 class CommitGate:
@@ -452,7 +452,7 @@ def test_commit_hits_all_its_failpoints(tmp_path: Path) -> None:
 _READER_SCRIPT = """
 import sys
 from pathlib import Path
-from kvorum.member.backend.cross_process_reader import open_readonly_view
+from kvorum._member.backend.cross_process_reader import open_readonly_view
 with open_readonly_view(Path(sys.argv[1]), int(sys.argv[2])) as view:
     for _ in range(2):
         print(len(list(view.items("meta"))), flush=True)

@@ -8,10 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.member.backend.bucket import Bucket
-from kvorum.member.backend.errors import CorruptDatabaseError
-from kvorum.member.backend.lmdb_engine import open_lmdb
-from kvorum.member.backend.read_view import ReadView
+from kvorum._member.backend.bucket import Bucket
+from kvorum._member.backend.errors import CorruptDatabaseError
+from kvorum._member.backend.lmdb_engine import open_lmdb
+from kvorum._member.backend.read_view import ReadView
 
 
 @pytest.fixture

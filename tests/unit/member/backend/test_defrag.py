@@ -11,14 +11,14 @@ from typing import Any
 import lmdb
 import pytest
 
-from kvorum.common import failpoint
-from kvorum.member.backend import Backend, BackendError, Bucket, CommitError, DefragError, defrag
-from kvorum.member.backend.bulk_load import write_database
-from kvorum.member.backend.committer import CommitBatches
-from kvorum.member.backend.database import Database, DatabaseSizes
-from kvorum.member.backend.defrag import DefragJob
-from tests.harness.backend_helpers import observe_backend, read_meta_bucket, run_with_backend
-from tests.harness.polling import HANG_SECONDS
+from harness.backend_helpers import observe_backend, read_meta_bucket, run_with_backend
+from harness.polling import HANG_SECONDS
+from kvorum._common import failpoint
+from kvorum._member.backend import Backend, BackendError, Bucket, CommitError, DefragError, defrag
+from kvorum._member.backend.bulk_load import write_database
+from kvorum._member.backend.committer import CommitBatches
+from kvorum._member.backend.database import Database, DatabaseSizes
+from kvorum._member.backend.defrag import DefragJob
 
 VALUE = bytes(3000)
 
@@ -178,7 +178,7 @@ def test_defrag_catches_up_with_continuous_writes_in_rounds(
             await backend.commit()
 
         monkeypatch.setattr(defrag, "FINAL_BACKLOG_BYTES", 1)
-        monkeypatch.setattr("kvorum.member.backend.backend.FINAL_BACKLOG_BYTES", 1)
+        monkeypatch.setattr("kvorum._member.backend.backend.FINAL_BACKLOG_BYTES", 1)
         monkeypatch.setattr(DefragJob, "apply_backlog", catch_up_under_load)
         gate = DefragBreakpoint(monkeypatch, "make_copy")
 

@@ -10,10 +10,10 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from kvorum.member.backend import Backend, database, defrag, deleted_file
-from kvorum.member.backend.deleted_file import STEP_BYTES, shrink_deleted_file
-from tests.harness.backend_helpers import run_with_backend
-from tests.harness.polling import wait_for
+from harness.backend_helpers import run_with_backend
+from harness.polling import wait_for
+from kvorum._member.backend import Backend, database, defrag, deleted_file
+from kvorum._member.backend.deleted_file import STEP_BYTES, shrink_deleted_file
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="requires file leases")
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.backend.disk_thread import DiskThread
-from tests.harness.async_runner import async_test
-from tests.harness.polling import HANG_SECONDS
+from harness.async_runner import async_test
+from harness.polling import HANG_SECONDS
+from kvorum._member.backend.disk_thread import DiskThread
 
 
 class DiskJobResultCollector:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import RevKey
-from kvorum.member.backend import (
+from kvorum._common.types import RevKey
+from kvorum._member.backend import (
     RevisionSorter,
     SortedRevisionReader,
     external_revision_sort,

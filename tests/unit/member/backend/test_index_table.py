@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
-from kvorum.member.backend.derived_index_file import CorruptIndexFileError, IndexFileTransaction
-from kvorum.member.backend.lmdb_engine import open_lmdb
+from kvorum._member.backend.derived_index_file import CorruptIndexFileError, IndexFileTransaction
+from kvorum._member.backend.lmdb_engine import open_lmdb
 
 
 def test_repeated_lookups_see_writes_and_deletes(tmp_path: Path, seed: int) -> None:

@@ -6,12 +6,12 @@ import random
 
 import pytest
 
-from kvorum.member.backend.row_checksums import (
+from harness.random_seeds import parametrize_seeds
+from kvorum._member.backend.row_checksums import (
     MAX_JOINED_ROW_BYTES,
     all_checksums_match,
     append_checksums,
 )
-from tests.harness.random_seeds import parametrize_seeds
 
 
 def make_rows(rng: random.Random, count: int, max_bytes: int) -> tuple[list[bytes], list[bytes]]:

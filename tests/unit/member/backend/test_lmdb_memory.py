@@ -11,9 +11,9 @@ import pytest
 
 _REOPEN_SCRIPT = """
 import sys
-from kvorum.common.current_process import read_anonymous_memory_bytes
-from kvorum.common.tuning import tune_malloc
-from kvorum.member.backend.lmdb_engine import open_lmdb
+from kvorum._common.current_process import read_anonymous_memory_bytes
+from kvorum._common.tuning import tune_malloc
+from kvorum._member.backend.lmdb_engine import open_lmdb
 
 tune_malloc()
 before = read_anonymous_memory_bytes()

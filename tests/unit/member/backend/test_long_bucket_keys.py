@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.member.backend import Backend, Bucket, CorruptDatabaseError
-from kvorum.member.backend.bucket import (
+from kvorum._member.backend import Backend, Bucket, CorruptDatabaseError
+from kvorum._member.backend.bucket import (
     LMDB_MAX_KEY_BYTES,
     LONG_KEY_PREFIX_BYTES,
     decode_lmdb_item,

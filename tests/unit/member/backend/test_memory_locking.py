@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.backend.database import INITIAL_MAP_BYTES
+from kvorum._member.backend.database import INITIAL_MAP_BYTES
 
 pytestmark = pytest.mark.realtime
 
 MLOCK_SCRIPT = """
 import sys
 from pathlib import Path
-from kvorum.member.backend.backend import Backend
-from kvorum.member.backend.mmap_control import lock_memory
+from kvorum._member.backend.backend import Backend
+from kvorum._member.backend.mmap_control import lock_memory
 lock_memory()
 with open("/proc/self/status") as status:
     locked = next(int(line.split()[1]) << 10 for line in status if line.startswith("VmLck"))
@@ -28,8 +28,8 @@ print(locked, later)
 """
 UNPRIVILEGED_SCRIPT = """
 import os, resource
-from kvorum.member.backend.errors import DatabaseOpenError
-from kvorum.member.backend.mmap_control import lock_memory
+from kvorum._member.backend.errors import DatabaseOpenError
+from kvorum._member.backend.mmap_control import lock_memory
 resource.setrlimit(resource.RLIMIT_MEMLOCK, (1 << 20, 1 << 20))
 if os.geteuid() == 0:
     os.setuid(65534)

@@ -12,22 +12,22 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from kvorum.member.backend import (
+from kvorum._member.backend import (
     Backend,
     BackendError,
     CorruptDatabaseError,
     DatabaseLockedError,
     DatabaseOpenError,
 )
-from kvorum.member.backend import database as database_module
-from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase
-from kvorum.member.backend.database import ENV_OPEN_LOCK, MAX_READERS
-from kvorum.member.mvcc.revision import encode_rev_key
+from kvorum._member.backend import database as database_module
+from kvorum._member.backend.cross_process_reader import ReadOnlyDatabase
+from kvorum._member.backend.database import ENV_OPEN_LOCK, MAX_READERS
+from kvorum._member.mvcc.revision import encode_rev_key
 
 POPULATE_SCRIPT = """
 import sys
 from pathlib import Path
-from kvorum.member.backend import Backend
+from kvorum._member.backend import Backend
 backend = Backend(Path(sys.argv[1]))
 for i in range(2000):
     backend.put("key", b"%017d" % i, bytes(400))
@@ -139,7 +139,7 @@ def test_truncated_file_raises_instead_of_crashing(db_path: Path) -> None:
 import sys
 from pathlib import Path
 import lmdb
-from kvorum.member.backend import Backend, DatabaseOpenError
+from kvorum._member.backend import Backend, DatabaseOpenError
 try:
     backend = Backend(Path(sys.argv[1]))
     print(len(backend.range("key", b"", None)))
@@ -208,7 +208,7 @@ def test_map_shrinks_to_fit_address_space_limit(tmp_path: Path) -> None:
     script = """
 import resource, sys
 from pathlib import Path
-from kvorum.member.backend import Backend
+from kvorum._member.backend import Backend
 resource.setrlimit(resource.RLIMIT_AS, (3 << 30, 3 << 30))
 backend = Backend(Path(sys.argv[1]))
 print(backend.database.map_size)
@@ -229,7 +229,7 @@ def test_commit_fails_cleanly_on_full_disk(tmp_path: Path) -> None:
     script = """
 import resource, signal, sys
 from pathlib import Path
-from kvorum.member.backend import Backend, CommitError
+from kvorum._member.backend import Backend, CommitError
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 backend = Backend(Path(sys.argv[1]))
 backend.put("meta", b"before", b"1")

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.backend import Backend, Bucket, CorruptDatabaseError, ViewClosedError
-from kvorum.member.backend.database import Database
-from kvorum.member.backend.lmdb_header import is_lmdb_file
-from kvorum.member.backend.raw_file_copy import RawFileCopy, read_value_from_file
-from kvorum.member.backend.row_checksums import make_corrupt_row_error, verify_and_strip_checksums
-from tests.harness.backend_helpers import run_with_backend
+from harness.backend_helpers import run_with_backend
+from kvorum._member.backend import Backend, Bucket, CorruptDatabaseError, ViewClosedError
+from kvorum._member.backend.database import Database
+from kvorum._member.backend.lmdb_header import is_lmdb_file
+from kvorum._member.backend.raw_file_copy import RawFileCopy, read_value_from_file
+from kvorum._member.backend.row_checksums import make_corrupt_row_error, verify_and_strip_checksums
 
 RECORDS = {i.to_bytes(8, "big") + b"_" + bytes(8): b"%d" % i * 300 for i in range(3000)}
 

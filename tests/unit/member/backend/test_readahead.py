@@ -12,26 +12,26 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import Backend, Bucket, lmdb_pages, readahead
-from kvorum.member.backend.bulk_load import write_database
-from kvorum.member.backend.integrity_check import (
+from harness.cold_files import count_cached_bytes, evict, measure_reads
+from harness.compaction_runner import run_compaction_sync
+from harness.prerequisites import skip_unless
+from harness.random_seeds import parametrize_seeds
+from kvorum._common.types import LeaseID
+from kvorum._member.backend import Backend, Bucket, lmdb_pages, readahead
+from kvorum._member.backend.bulk_load import write_database
+from kvorum._member.backend.integrity_check import (
     BadPageError,
     _check_large_file,
     check_free_list,
 )
-from kvorum.member.backend.lmdb_pages import PAGE_BYTES
-from kvorum.member.backend.page_cache import Extent, ScanCache
-from kvorum.member.backend.raw_file_copy import RawFileCopy
-from kvorum.member.backend.readahead import WINDOW_BYTES
-from kvorum.member.backend.repack_subprocess import repack
-from kvorum.member.mvcc.revision import encode_rev_key
-from kvorum.member.mvcc.store import Store
-from kvorum.member.server.repair.compare.scrub_subprocess import scrub_database
-from tests.harness.cold_files import count_cached_bytes, evict, measure_reads
-from tests.harness.compaction_runner import run_compaction_sync
-from tests.harness.prerequisites import skip_unless
-from tests.harness.random_seeds import parametrize_seeds
+from kvorum._member.backend.lmdb_pages import PAGE_BYTES
+from kvorum._member.backend.page_cache import Extent, ScanCache
+from kvorum._member.backend.raw_file_copy import RawFileCopy
+from kvorum._member.backend.readahead import WINDOW_BYTES
+from kvorum._member.backend.repack_subprocess import repack
+from kvorum._member.mvcc.revision import encode_rev_key
+from kvorum._member.mvcc.store import Store
+from kvorum._member.server.repair.compare.scrub_subprocess import scrub_database
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the hints are only for Linux")
 

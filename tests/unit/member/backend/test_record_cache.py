@@ -4,8 +4,8 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from kvorum.member.backend import record_cache
-from kvorum.member.backend.record_cache import RecordCache
+from kvorum._member.backend import record_cache
+from kvorum._member.backend.record_cache import RecordCache
 
 LARGE_BYTES = 10_000
 

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import KeyValuePair
-from kvorum.member.backend import Backend, Bucket, CorruptDatabaseError, CorruptRecordError
-from kvorum.member.backend.bulk_load import write_database
-from kvorum.member.backend.read_view import CHUNK_BYTES
-from kvorum.member.backend.row_checksums import append_checksums
-from kvorum.member.mvcc.revision import encode_rev_key
+from kvorum._common.types import KeyValuePair
+from kvorum._member.backend import Backend, Bucket, CorruptDatabaseError, CorruptRecordError
+from kvorum._member.backend.bulk_load import write_database
+from kvorum._member.backend.read_view import CHUNK_BYTES
+from kvorum._member.backend.row_checksums import append_checksums
+from kvorum._member.mvcc.revision import encode_rev_key
 
 RECORDS: list[KeyValuePair] = [(encode_rev_key(i), b"record %03d" % i) for i in range(30)]
 CHUNK_SIZE = 10

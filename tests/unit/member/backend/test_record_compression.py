@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.backend import Backend, Bucket, CorruptDatabaseError
-from kvorum.member.backend.record_compression import compress_record, decompress_record
-from kvorum.member.mvcc.revision import rev_lower_bound
-from tests.harness.compressible_values import make_compressible_value
+from harness.compressible_values import make_compressible_value
+from kvorum._member.backend import Backend, Bucket, CorruptDatabaseError
+from kvorum._member.backend.record_compression import compress_record, decompress_record
+from kvorum._member.mvcc.revision import rev_lower_bound
 
 COMPRESSIBLE = [make_compressible_value(1, size) for size in (2000, 6000, 65536)]
 STORED_UNCHANGED = [

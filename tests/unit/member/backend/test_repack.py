@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.worker_processes import Worker
-from kvorum.member.backend import Backend, DefragError
-from kvorum.member.backend.defrag import DefragJob, estimate_repack_gain, get_defrag_copy_path
-from kvorum.member.backend.lmdb_pages import PAGE_BYTES
-from tests.harness.backend_helpers import run_with_backend
+from harness.backend_helpers import run_with_backend
+from kvorum._common.worker_processes import Worker
+from kvorum._member.backend import Backend, DefragError
+from kvorum._member.backend.defrag import DefragJob, estimate_repack_gain, get_defrag_copy_path
+from kvorum._member.backend.lmdb_pages import PAGE_BYTES
 
 pytestmark = pytest.mark.realtime
 

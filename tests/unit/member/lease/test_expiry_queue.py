@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from kvorum.common.types import LeaseID
-from kvorum.member.lease.expiry_queue import STALE_ENTRY_ALLOWANCE, LeaseDeadlineQueue
+from kvorum._common.types import LeaseID
+from kvorum._member.lease.expiry_queue import STALE_ENTRY_ALLOWANCE, LeaseDeadlineQueue
 
 A, B, C = LeaseID(1), LeaseID(2), LeaseID(3)
 

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import LeaseID
-from kvorum.member.lease.lessor import (
+from harness.flatten_chunks import flatten_chunks
+from harness.lessor_helpers import (
+    apply_lease_checkpoint,
+    apply_lease_grant,
+)
+from kvorum._common import errors
+from kvorum._common.types import LeaseID
+from kvorum._member.lease.lessor import (
     MAX_TTL_SECONDS,
     CheckpointResetRequiredError,
     LeaseExpiredError,
     Lessor,
     LessorLimits,
 )
-from kvorum.member.lease.record_codec import decode_record, encode_record_key
-from tests.harness.flatten_chunks import flatten_chunks
-from tests.harness.lessor_helpers import (
-    apply_lease_checkpoint,
-    apply_lease_grant,
-)
+from kvorum._member.lease.record_codec import decode_record, encode_record_key
 
 A, B, C = LeaseID(10), LeaseID(20), LeaseID(30)
 UNKNOWN_LEASE = LeaseID(99)

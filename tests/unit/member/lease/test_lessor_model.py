@@ -8,18 +8,18 @@ from dataclasses import dataclass
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import LeaseID
-from kvorum.member.lease.lessor import (
+from harness.flatten_chunks import flatten_chunks
+from harness.lessor_helpers import apply_lease_checkpoint, apply_lease_grant
+from harness.random_seeds import parametrize_seeds
+from kvorum._common import errors
+from kvorum._common.types import LeaseID
+from kvorum._member.lease.lessor import (
     CheckpointResetRequiredError,
     LeaseExpiredError,
     Lessor,
     LessorLimits,
 )
-from kvorum.member.lease.record_codec import decode_record
-from tests.harness.flatten_chunks import flatten_chunks
-from tests.harness.lessor_helpers import apply_lease_checkpoint, apply_lease_grant
-from tests.harness.random_seeds import parametrize_seeds
+from kvorum._member.lease.record_codec import decode_record
 
 MIN_TTL_SECONDS = 3
 RETRY_INTERVAL_SECONDS = 7.0

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from google.protobuf.message import DecodeError
 
-from kvorum.common.types import LeaseID
-from kvorum.member.lease.record_codec import decode_record, encode_record, encode_record_key
-from kvorum.pb import leasepb
+from kvorum._common.types import LeaseID
+from kvorum._member.lease.record_codec import decode_record, encode_record, encode_record_key
+from kvorum._wire.pb import leasepb
 
 SAMPLE_LEASE_ID = LeaseID(0x5A4AA206751F080E)
 

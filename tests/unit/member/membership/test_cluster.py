@@ -2,10 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import MemberID
-from kvorum.member.membership import ClusterMember, RaftCluster, UnsupportedClusterVersionError
-from tests.harness.fake_backend import InMemoryBackend
+from harness.fake_backend import InMemoryBackend
+from kvorum._common import errors
+from kvorum._common.types import MemberID
+from kvorum._member.membership import ClusterMember, RaftCluster, UnsupportedClusterVersionError
 
 
 def make_member(number: int, **fields: object) -> ClusterMember:

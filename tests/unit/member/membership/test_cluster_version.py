@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.member.membership.cluster_version import (
+from kvorum._member.membership.cluster_version import (
     InvalidDowngradeError,
     Version,
     decide_cluster_version,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvorum.member.membership import compute_cluster_id, compute_member_id
+from kvorum._member.membership import compute_cluster_id, compute_member_id
 
 PEER_URL = "http://127.0.0.1:22380"
 

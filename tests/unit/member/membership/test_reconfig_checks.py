@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common.types import MemberID
-from kvorum.member.membership import ClusterMember, reconfig_checks
+from kvorum._common.types import MemberID
+from kvorum._member.membership import ClusterMember, reconfig_checks
 
 
 def make_members(kinds: str) -> list[ClusterMember]:

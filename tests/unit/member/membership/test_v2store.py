@@ -7,10 +7,10 @@ import json
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common.types import MemberID
-from kvorum.member.membership import ClusterMember
-from kvorum.member.membership.v2store import encode_v2_store
-from tests.harness.v2store_parser import parse_v2_store
+from harness.v2store_parser import parse_v2_store
+from kvorum._common.types import MemberID
+from kvorum._member.membership import ClusterMember
+from kvorum._member.membership.v2store import encode_v2_store
 
 MEMBERS = (
     ClusterMember(MemberID(0xDD0B5F7DDB13B49), ("http://a:2380",), "one", ("http://a",)),

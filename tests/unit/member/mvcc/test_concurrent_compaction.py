@@ -10,19 +10,19 @@ from pathlib import Path
 import google_crc32c
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import Backend, derived_index_file
-from kvorum.member.mvcc.index import layered_index
-from kvorum.member.mvcc.revision import is_tombstone, main_revision, rev_lower_bound
-from kvorum.member.mvcc.store import Store
-from tests.harness.async_runner import async_test
-from tests.harness.compaction_runner import run_compaction, run_compaction_sync
-from tests.harness.store_steps import (
+from harness.async_runner import async_test
+from harness.compaction_runner import run_compaction, run_compaction_sync
+from harness.store_steps import (
     delete_range,
     list_records,
     list_revisions,
 )
+from kvorum._common import errors
+from kvorum._common.types import LeaseID
+from kvorum._member.backend import Backend, derived_index_file
+from kvorum._member.mvcc.index import layered_index
+from kvorum._member.mvcc.revision import is_tombstone, main_revision, rev_lower_bound
+from kvorum._member.mvcc.store import Store
 
 NO_LEASE = LeaseID(0)
 

@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.bolt.reader import BoltFile
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import Backend, Bucket
-from kvorum.member.backend.bucket import INDEX_OWNER_KEY
-from kvorum.member.backend.hash import hash_view
-from kvorum.member.mvcc.store import Store
-from kvorum.member.snap.bolt_convert import export_view_to_bolt
-from kvorum.member.snap.bolt_export import BoltExporter
-from tests.harness.store_steps import (
+from harness.store_steps import (
     list_revisions,
 )
+from kvorum._common.types import LeaseID
+from kvorum._member.backend import Backend, Bucket
+from kvorum._member.backend.bucket import INDEX_OWNER_KEY
+from kvorum._member.backend.hash import hash_view
+from kvorum._member.mvcc.store import Store
+from kvorum._member.snap.bolt_convert import export_view_to_bolt
+from kvorum._member.snap.bolt_export import BoltExporter
+from kvorum._wire.bolt.reader import BoltFile
 
 NO_LEASE = LeaseID(0)
 

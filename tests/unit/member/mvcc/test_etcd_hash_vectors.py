@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import Backend
-from kvorum.member.mvcc.store import Store
-from tests.harness.async_runner import async_test
-from tests.harness.compaction_runner import run_compaction
-from tests.harness.store_steps import (
+from harness.async_runner import async_test
+from harness.compaction_runner import run_compaction
+from harness.store_steps import (
     delete_range,
     list_records,
 )
+from kvorum._common.types import LeaseID
+from kvorum._member.backend import Backend
+from kvorum._member.mvcc.store import Store
 
 LEASE = LeaseID(0x5A4AA206751F080E)
 NO_LEASE = LeaseID(0)

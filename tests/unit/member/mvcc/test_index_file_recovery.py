@@ -16,26 +16,26 @@ from typing import Any, Final
 
 import pytest
 
-from kvorum.common import worker_processes
-from kvorum.common.types import KeyValuePair, LeaseID, RevKey
-from kvorum.member.backend import (
+from harness.compaction_runner import run_compaction, run_compaction_sync
+from harness.lessor_helpers import list_lease_keys
+from harness.random_seeds import parametrize_seeds
+from harness.store_steps import (
+    list_revisions,
+)
+from kvorum._common import worker_processes
+from kvorum._common.types import KeyValuePair, LeaseID, RevKey
+from kvorum._member.backend import (
     Backend,
     BackendError,
     CorruptIndexFileError,
     database,
     derived_index_file,
 )
-from kvorum.member.mvcc.index import disk_index, file_manager
-from kvorum.member.mvcc.index.index_subprocess import SubprocessIndexWriter
-from kvorum.member.mvcc.index.layered_index import LayeredIndex
-from kvorum.member.mvcc.revision import encode_rev_key
-from kvorum.member.mvcc.store import Store
-from tests.harness.compaction_runner import run_compaction, run_compaction_sync
-from tests.harness.lessor_helpers import list_lease_keys
-from tests.harness.random_seeds import parametrize_seeds
-from tests.harness.store_steps import (
-    list_revisions,
-)
+from kvorum._member.mvcc.index import disk_index, file_manager
+from kvorum._member.mvcc.index.index_subprocess import SubprocessIndexWriter
+from kvorum._member.mvcc.index.layered_index import LayeredIndex
+from kvorum._member.mvcc.revision import encode_rev_key
+from kvorum._member.mvcc.store import Store
 
 NO_LEASE: Final = LeaseID(0)
 FULL_RANGE: Final = (b"\x00", b"\x00")

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.member.mvcc import kv_codec
-from kvorum.pb import mvccpb
-from kvorum.pb.varint import encode_varint, read_varint
+from kvorum._member.mvcc import kv_codec
+from kvorum._wire.pb import mvccpb
+from kvorum._wire.pb.varint import encode_varint, read_varint
 
 positive_ints = st.one_of(
     st.integers(1, 300),

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import Backend
-from kvorum.member.mvcc import compaction
-from kvorum.member.mvcc.store import Store
-from tests.harness.backend_helpers import run_with_backend
-from tests.harness.compaction_runner import run_compaction
+from harness.backend_helpers import run_with_backend
+from harness.compaction_runner import run_compaction
+from kvorum._common.types import LeaseID
+from kvorum._member.backend import Backend
+from kvorum._member.mvcc import compaction
+from kvorum._member.mvcc.store import Store
 
 
 def make_store(backend: Backend) -> Store:

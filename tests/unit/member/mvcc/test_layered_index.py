@@ -17,26 +17,26 @@ from unittest.mock import patch
 
 import pytest
 
-from kvorum.common.key_ranges import KeyRangeSet
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import Backend, derived_index_file
-from kvorum.member.mvcc import store as store_module
-from kvorum.member.mvcc.index import disk_index, key_index, layered_index
-from kvorum.member.mvcc.index.disk_index import DiskIndex
-from kvorum.member.mvcc.revision import (
+from harness.compaction_runner import prune_index_sync, run_compaction_sync
+from harness.lessor_helpers import list_lease_keys
+from harness.random_seeds import parametrize_seeds
+from harness.store_steps import (
+    list_revisions,
+)
+from kvorum._common.key_ranges import KeyRangeSet
+from kvorum._common.types import LeaseID
+from kvorum._member.backend import Backend, derived_index_file
+from kvorum._member.mvcc import store as store_module
+from kvorum._member.mvcc.index import disk_index, key_index, layered_index
+from kvorum._member.mvcc.index.disk_index import DiskIndex
+from kvorum._member.mvcc.revision import (
     encode_rev_key,
     encode_tombstone_key,
     is_tombstone,
     rev_lower_bound,
 )
-from kvorum.member.mvcc.store import Store
-from kvorum.member.mvcc.store_reader import KeyChange
-from tests.harness.compaction_runner import prune_index_sync, run_compaction_sync
-from tests.harness.lessor_helpers import list_lease_keys
-from tests.harness.random_seeds import parametrize_seeds
-from tests.harness.store_steps import (
-    list_revisions,
-)
+from kvorum._member.mvcc.store import Store
+from kvorum._member.mvcc.store_reader import KeyChange
 
 NO_LEASE: Final = LeaseID(0)
 LONG_PREFIX: Final = b"long" * 130

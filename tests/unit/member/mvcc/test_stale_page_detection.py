@@ -10,18 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import Backend, Bucket, CorruptDatabaseError
-from kvorum.member.backend.lmdb_engine import open_lmdb
-from kvorum.member.mvcc import integrity_checks
-from kvorum.member.mvcc.index.disk_index import INDEX_TABLES, KEYS_PER_TXN, plan_flush_steps
-from kvorum.member.mvcc.index.layered_index import IndexMismatchError
-from kvorum.member.mvcc.integrity_checks import check_store_integrity
-from kvorum.member.mvcc.revision import encode_rev_key
-from kvorum.member.mvcc.store import Store
-from kvorum.member.server.repair.compare.scrub_subprocess import scrub_database
-from tests.harness.compaction_runner import run_compaction_sync
-from tests.harness.random_seeds import parametrize_seeds
+from harness.compaction_runner import run_compaction_sync
+from harness.random_seeds import parametrize_seeds
+from kvorum._common.types import LeaseID
+from kvorum._member.backend import Backend, Bucket, CorruptDatabaseError
+from kvorum._member.backend.lmdb_engine import open_lmdb
+from kvorum._member.mvcc import integrity_checks
+from kvorum._member.mvcc.index.disk_index import INDEX_TABLES, KEYS_PER_TXN, plan_flush_steps
+from kvorum._member.mvcc.index.layered_index import IndexMismatchError
+from kvorum._member.mvcc.integrity_checks import check_store_integrity
+from kvorum._member.mvcc.revision import encode_rev_key
+from kvorum._member.mvcc.store import Store
+from kvorum._member.server.repair.compare.scrub_subprocess import scrub_database
 
 
 def apply_random_writes(store: Store, rng: random.Random, count: int) -> None:

@@ -8,22 +8,22 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import errors, failpoint
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import Backend, BackendError, ReadView
-from kvorum.member.mvcc import hash
-from kvorum.member.mvcc.hash import KeyValueHash
-from kvorum.member.mvcc.kv_codec import encode_key_value, encode_tombstone
-from kvorum.member.mvcc.offline_reader import hash_at_revision
-from kvorum.member.mvcc.revision import encode_rev_key, encode_tombstone_key
-from kvorum.member.mvcc.store import MAX_HASHES, Store
-from tests.harness.async_runner import async_test
-from tests.harness.compaction_runner import run_compaction, run_compaction_sync
-from tests.harness.store_steps import (
+from harness.async_runner import async_test
+from harness.compaction_runner import run_compaction, run_compaction_sync
+from harness.store_steps import (
     count_keys,
     delete_range,
     list_records,
 )
+from kvorum._common import errors, failpoint
+from kvorum._common.types import LeaseID
+from kvorum._member.backend import Backend, BackendError, ReadView
+from kvorum._member.mvcc import hash
+from kvorum._member.mvcc.hash import KeyValueHash
+from kvorum._member.mvcc.kv_codec import encode_key_value, encode_tombstone
+from kvorum._member.mvcc.offline_reader import hash_at_revision
+from kvorum._member.mvcc.revision import encode_rev_key, encode_tombstone_key
+from kvorum._member.mvcc.store import MAX_HASHES, Store
 
 NO_LEASE = LeaseID(0)
 SCHEDULED_COMPACT_KEY = b"scheduledCompactRev"
@@ -260,7 +260,7 @@ class TestHashes:
         expected, _ = await store.hash_kv(0)
         store.hashes.clear()
         for module in ("store", "compaction"):
-            monkeypatch.setattr(f"kvorum.member.mvcc.{module}.hash_records", hash_with_lost_view)
+            monkeypatch.setattr(f"kvorum._member.mvcc.{module}.hash_records", hash_with_lost_view)
         value, _ = await store.hash_kv(0)
         assert (value, len(lost_views)) == (expected, 3)
         lost_views.clear()

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import Revision
-from kvorum.member.mvcc.revision import is_tombstone, main_revision
+from kvorum._common.types import Revision
+from kvorum._member.mvcc.revision import is_tombstone, main_revision
 from tests.unit.member.mvcc.watch_harness import RealStoreAdapter
 
 

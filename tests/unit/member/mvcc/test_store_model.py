@@ -15,21 +15,21 @@ from pathlib import Path
 import google_crc32c
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import LeaseID, Revision
-from kvorum.member.backend import Backend
-from kvorum.member.mvcc.compaction import Compaction
-from kvorum.member.mvcc.store import Store
-from kvorum.pb import mvccpb
-from tests.harness.async_runner import async_test
-from tests.harness.compaction_runner import run_compaction
-from tests.harness.lessor_helpers import list_lease_keys
-from tests.harness.random_seeds import parametrize_seeds
-from tests.harness.store_steps import (
+from harness.async_runner import async_test
+from harness.compaction_runner import run_compaction
+from harness.lessor_helpers import list_lease_keys
+from harness.random_seeds import parametrize_seeds
+from harness.store_steps import (
     count_keys,
     delete_range,
     list_records,
 )
+from kvorum._common import errors
+from kvorum._common.types import LeaseID, Revision
+from kvorum._member.backend import Backend
+from kvorum._member.mvcc.compaction import Compaction
+from kvorum._member.mvcc.store import Store
+from kvorum._wire.pb import mvccpb
 
 Rev = tuple[int, int]
 STEP_COUNT = 70
@@ -348,7 +348,7 @@ async def test_store_matches_model_on_random_histories(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if seed % 2:  # large databases are compacted differently
-        monkeypatch.setattr("kvorum.member.mvcc.compaction.LARGE_DATABASE_BYTES", 0)
+        monkeypatch.setattr("kvorum._member.mvcc.compaction.LARGE_DATABASE_BYTES", 0)
     rng = random.Random(seed)
     checker = StoreModelChecker(tmp_path, rng)
     for _ in range(STEP_COUNT):

@@ -12,9 +12,9 @@ from typing import cast
 
 import pytest
 
-from kvorum.common.types import Revision
-from kvorum.member.mvcc.watch.hub import WatchLimits
-from kvorum.pb import etcdserverpb as pb
+from kvorum._common.types import Revision
+from kvorum._member.mvcc.watch.hub import WatchLimits
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.mvcc.watch_harness import (
     FakeWatchClient,
     FakeWatchStore,

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import failpoint
-from kvorum.member.mvcc.watch.hub import WatchLimits
-from kvorum.pb import etcdserverpb as pb
+from kvorum._common import failpoint
+from kvorum._member.mvcc.watch.hub import WatchLimits
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.mvcc.watch_harness import (
     FakeWatchStore,
     HarnessFactory,

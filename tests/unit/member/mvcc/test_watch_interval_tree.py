@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from kvorum.member.mvcc.watch.interval_tree import IntervalMap
+from kvorum._member.mvcc.watch.interval_tree import IntervalMap
 
 KeyRange = tuple[bytes, bytes]
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import LeaseID
-from kvorum.member.mvcc.store import Store
-from kvorum.member.mvcc.watch.hub import WatchLimits
-from tests.harness.compaction_runner import run_compaction_sync
-from tests.harness.store_steps import delete_range
+from harness.compaction_runner import run_compaction_sync
+from harness.store_steps import delete_range
+from kvorum._common.types import LeaseID
+from kvorum._member.mvcc.store import Store
+from kvorum._member.mvcc.watch.hub import WatchLimits
 from tests.unit.member.mvcc.watch_harness import (
     RealStoreAdapter,
     WatchHarness,

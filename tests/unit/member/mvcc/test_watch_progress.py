@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.member.mvcc.watch.hub import WatchLimits
+from kvorum._member.mvcc.watch.hub import WatchLimits
 from tests.unit.member.mvcc.watch_harness import FakeWatchClient, FakeWatchStore, WatchHarness
 
 INTERVAL_SECONDS = 600.0

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.types import Revision
-from kvorum.pb import etcdserverpb as pb
+from kvorum._common.types import Revision
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.mvcc.watch_harness import (
     CLUSTER_ID,
     MEMBER_ID,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common.types import Revision
-from kvorum.member.mvcc.watch import response_encoding
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
+from kvorum._common.types import Revision
+from kvorum._member.mvcc.watch import response_encoding
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 from tests.unit.member.mvcc.watch_harness import encode_response_header
 
 VALUE_SIZES = [0, 1, 100, 127, 128, 4093, 4094, 4095, 4096, 4097, 16383, 16384, 70000]

@@ -7,12 +7,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Protocol
 
-from kvorum.common.types import LeaseID, Revision, RevKey
-from kvorum.member.backend import Backend
-from kvorum.member.mvcc.kv_codec import encode_key_value, encode_tombstone
-from kvorum.member.mvcc.revision import encode_rev_key, encode_tombstone_key, main_revision
-from kvorum.member.mvcc.store import Store
-from kvorum.member.mvcc.watch.hub import (
+from harness.compaction_runner import run_compaction_sync
+from kvorum._common.types import LeaseID, Revision, RevKey
+from kvorum._member.backend import Backend
+from kvorum._member.mvcc.kv_codec import encode_key_value, encode_tombstone
+from kvorum._member.mvcc.revision import encode_rev_key, encode_tombstone_key, main_revision
+from kvorum._member.mvcc.store import Store
+from kvorum._member.mvcc.watch.hub import (
     KeyChange,
     WatchAuthorizer,
     WatchHub,
@@ -20,10 +21,9 @@ from kvorum.member.mvcc.watch.hub import (
     WatchStore,
     WatchStream,
 )
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
-from kvorum.pb.wire_encoding import encode_delimited
-from tests.harness.compaction_runner import run_compaction_sync
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
+from kvorum._wire.pb.wire_encoding import encode_delimited
 
 CLUSTER_ID, MEMBER_ID, RAFT_TERM = 0xC0FFEE, 0xFEED, 7
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common.types import Index, Term
-from kvorum.member.raft.rawnode import PendingStorageWrite
-from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import ConfState, Entry, Message, MsgType, Snapshot, SnapshotMetadata
+from kvorum._common.types import Index, Term
+from kvorum._member.raft.rawnode import PendingStorageWrite
+from kvorum._member.raft.storage import MemoryStorage
+from kvorum._member.raft.types import ConfState, Entry, Message, MsgType, Snapshot, SnapshotMetadata
 from tests.unit.member.raft.rafttest.node_driver import (
     BASE_INDEX,
     RaftNodeDriver,

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common.types import Index
-from kvorum.member.raft import confchange as cc
-from kvorum.member.raft.errors import ConfChangeError
-from kvorum.member.raft.tracker import MembershipConfig, ProgressTracker
-from kvorum.member.raft.types import (
+from kvorum._common.types import Index
+from kvorum._member.raft import confchange as cc
+from kvorum._member.raft.errors import ConfChangeError
+from kvorum._member.raft.tracker import MembershipConfig, ProgressTracker
+from kvorum._member.raft.types import (
     ConfChangeSingle,
     ConfChangeTransition,
     ConfChangeType,

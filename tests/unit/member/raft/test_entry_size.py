@@ -6,14 +6,14 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.member.raft.entry_size import (
+from kvorum._member.raft.entry_size import (
     entries_size,
     entry_size,
     payload_size,
     slice_entries_by_size,
 )
-from kvorum.member.raft.types import NO_LIMIT, Entry, EntryType
-from kvorum.pb import raftpb
+from kvorum._member.raft.types import NO_LIMIT, Entry, EntryType
+from kvorum._wire.pb import raftpb
 
 
 def compute_protobuf_size(entry: Entry) -> int:

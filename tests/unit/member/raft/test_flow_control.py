@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.entry_size import entries_size
-from kvorum.member.raft.errors import (
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.entry_size import entries_size
+from kvorum._member.raft.errors import (
     ProposalDroppedError,
     RaftError,
 )
-from kvorum.member.raft.progress import ProgressState
-from kvorum.member.raft.types import ConfState, Message, MsgType, Snapshot, SnapshotMetadata
+from kvorum._member.raft.progress import ProgressState
+from kvorum._member.raft.types import ConfState, Message, MsgType, Snapshot, SnapshotMetadata
 from tests.unit.member.raft.rafttest.node_driver import (
     BASE_INDEX,
     RaftNodeDriver,

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.message_validation import MAX_TERM_JUMP, validate_message
-from kvorum.member.raft.types import (
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.message_validation import MAX_TERM_JUMP, validate_message
+from kvorum._member.raft.types import (
     LOCAL_MSGS,
     MAX_MEMBER_ID,
     ConfState,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.codec import encode_conf_change
-from kvorum.member.raft.errors import InvariantViolationError, ProposalDroppedError
-from kvorum.member.raft.read_only import ReadOnlyOption
-from kvorum.member.raft.types import ConfChange, Entry, MsgType, StateType
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.codec import encode_conf_change
+from kvorum._member.raft.errors import InvariantViolationError, ProposalDroppedError
+from kvorum._member.raft.read_only import ReadOnlyOption
+from kvorum._member.raft.types import ConfChange, Entry, MsgType, StateType
 from tests.unit.member.raft.rafttest.node_driver import (
     BASE_INDEX,
     make_entries,

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.member.raft import codec
-from kvorum.member.raft.errors import DecodeError
-from kvorum.member.raft.types import (
+from kvorum._member.raft import codec
+from kvorum._member.raft.errors import DecodeError
+from kvorum._member.raft.types import (
     ConfChange,
     ConfChangeSingle,
     ConfChangeTransition,
@@ -26,7 +26,7 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.pb import raftpb
+from kvorum._wire.pb import raftpb
 
 # Cover all varint lengths, including values on either side of each length boundary.
 uints = st.one_of(

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-import kvorum.member.raft
+import kvorum._member.raft
 
-RAFT_SOURCE_FILES = sorted(Path(kvorum.member.raft.__file__).parent.glob("*.py"))
+RAFT_SOURCE_FILES = sorted(Path(kvorum._member.raft.__file__).parent.glob("*.py"))
 
 # The caller supplies the random number generator. ``random`` is imported only for the type
 # annotation and the default value.
@@ -23,10 +23,10 @@ ALLOWED_IMPORTS = {
     "enum",
     "random",
     "typing",
-    "kvorum.common.types",
-    "kvorum.pb.varint",
+    "kvorum._common.types",
+    "kvorum._wire.pb.varint",
 }
-CODEC_IMPORTS = {"google.protobuf", "kvorum.pb"}
+CODEC_IMPORTS = {"google.protobuf", "kvorum._wire.pb"}
 
 
 def get_imported_modules(file: Path) -> set[str]:
@@ -44,7 +44,7 @@ def test_module_has_only_allowed_imports(file):
     forbidden = {
         name
         for name in get_imported_modules(file) - ALLOWED_IMPORTS
-        if not name.startswith("kvorum.member.raft")
+        if not name.startswith("kvorum._member.raft")
     }
     assert forbidden == (CODEC_IMPORTS if file.stem == "codec" else set())
 

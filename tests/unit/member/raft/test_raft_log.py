@@ -6,18 +6,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common.types import Index, Term
-from kvorum.member.raft.entry_size import entries_size
-from kvorum.member.raft.errors import (
+from kvorum._common.types import Index, Term
+from kvorum._member.raft.entry_size import entries_size
+from kvorum._member.raft.errors import (
     InvariantViolationError,
     LogCompactedError,
     LogUnavailableError,
     SnapshotOutOfDateError,
 )
-from kvorum.member.raft.log import LogSlice, RaftLog
-from kvorum.member.raft.logger import NullLogger
-from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import (
+from kvorum._member.raft.log import LogSlice, RaftLog
+from kvorum._member.raft.logger import NullLogger
+from kvorum._member.raft.storage import MemoryStorage
+from kvorum._member.raft.types import (
     NO_LIMIT,
     ConfState,
     Entry,

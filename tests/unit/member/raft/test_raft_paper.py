@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.errors import ProposalDroppedError
-from kvorum.member.raft.types import ConfChange, ConfChangeType, MsgType, StateType
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.errors import ProposalDroppedError
+from kvorum._member.raft.types import ConfChange, ConfChangeType, MsgType, StateType
 from tests.unit.member.raft.rafttest.node_driver import (
     BASE_INDEX,
     make_entries,

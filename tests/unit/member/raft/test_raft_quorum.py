@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.member.raft.quorum import (
+from kvorum._member.raft.quorum import (
     VoteResult,
     compute_joint_quorum_index,
     compute_majority_index,
@@ -13,7 +13,7 @@ from kvorum.member.raft.quorum import (
     tally_joint_vote,
     tally_majority_vote,
 )
-from kvorum.member.raft.types import NO_LIMIT
+from kvorum._member.raft.types import NO_LIMIT
 from tests.unit.member.raft.rafttest import naive_quorum
 
 member_ids = st.integers(1, 9)

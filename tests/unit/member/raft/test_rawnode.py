@@ -6,17 +6,17 @@ from dataclasses import replace
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft import membership
-from kvorum.member.raft.config import Config
-from kvorum.member.raft.errors import (
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft import membership
+from kvorum._member.raft.config import Config
+from kvorum._member.raft.errors import (
     ConfChangeError,
     InvariantViolationError,
     StepPeerNotFoundError,
 )
-from kvorum.member.raft.read_only import ReadOnlyOption
-from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import (
+from kvorum._member.raft.read_only import ReadOnlyOption
+from kvorum._member.raft.storage import MemoryStorage
+from kvorum._member.raft.types import (
     LOCAL_MSGS,
     MAX_MEMBER_ID,
     RESPONSE_MSGS,

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common.types import Index, MemberID
-from kvorum.member.raft import read_index
-from kvorum.member.raft.membership import make_conf_change_entry
-from kvorum.member.raft.read_only import ReadIndexQueue, ReadOnlyOption
-from kvorum.member.raft.tracker import MembershipConfig
-from kvorum.member.raft.types import ConfChange, ConfChangeType, Entry, Message, MsgType, StateType
+from kvorum._common.types import Index, MemberID
+from kvorum._member.raft import read_index
+from kvorum._member.raft.membership import make_conf_change_entry
+from kvorum._member.raft.read_only import ReadIndexQueue, ReadOnlyOption
+from kvorum._member.raft.tracker import MembershipConfig
+from kvorum._member.raft.types import ConfChange, ConfChangeType, Entry, Message, MsgType, StateType
 from tests.unit.member.raft.rafttest.node_driver import RaftNodeDriver, make_network, make_node
 
 LEASE_READ_CONFIG = {"check_quorum": True, "read_only_option": ReadOnlyOption.LEASE_BASED}

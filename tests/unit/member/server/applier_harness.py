@@ -9,42 +9,42 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-from kvorum.common import errors
-from kvorum.common.metrics.definitions import MemberMetricGroups
-from kvorum.common.scheduler import FairScheduler
-from kvorum.common.types import Index, MemberID, Revision, Term
-from kvorum.member.alarm import AlarmStore
-from kvorum.member.auth import AuthStore, SimpleTokenProvider
-from kvorum.member.backend.bucket import INDEX_OWNER_KEY
-from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.raft.codec import encode_conf_change
-from kvorum.member.raft.types import ConfChange, ConfState, Entry, EntryType
-from kvorum.member.server.apply.applier import Applier
-from kvorum.member.server.apply.auth_applier import AuthApplier
-from kvorum.member.server.apply.meta_bucket import read_consistent_index, write_consistent_index
-from kvorum.member.server.apply.state_machine import StateMachine
-from kvorum.member.server.consensus.applied_feed import AppliedBatch
-from kvorum.member.server.consensus.proposer import Proposer, send_error
-from kvorum.member.server.consensus.request_codec import RequestIdGenerator
-from kvorum.member.server.kv.permissions import PermissionChecker
-from kvorum.member.server.kv.quota import BackendQuota
-from kvorum.member.server.kv.request_parser import from_message
-from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
-from kvorum.member.server.kv.validate import validate_request
-from kvorum.member.server.responses.chunked_reads import ChunkedReadScheduler
-from kvorum.member.server.responses.latency_metrics import WriteLatencyRecorder
-from kvorum.member.server.responses.responder import Responder
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import membershippb
-from kvorum.pb.varint import encode_varint
-from kvorum.pb.wire_encoding import encode_delimited, encode_tag
-from tests.harness.backend_helpers import observe_backend
-from tests.harness.compaction_runner import run_compaction_sync
-from tests.harness.flatten_chunks import flatten_chunks
-from tests.harness.lessor_helpers import list_lease_keys
-from tests.harness.store_steps import (
+from harness.backend_helpers import observe_backend
+from harness.compaction_runner import run_compaction_sync
+from harness.flatten_chunks import flatten_chunks
+from harness.lessor_helpers import list_lease_keys
+from harness.store_steps import (
     list_records,
 )
+from kvorum._common import errors
+from kvorum._common.metrics.definitions import MemberMetricGroups
+from kvorum._common.scheduler import FairScheduler
+from kvorum._common.types import Index, MemberID, Revision, Term
+from kvorum._member.alarm import AlarmStore
+from kvorum._member.auth import AuthStore, SimpleTokenProvider
+from kvorum._member.backend.bucket import INDEX_OWNER_KEY
+from kvorum._member.membership import ClusterMember, RaftCluster
+from kvorum._member.raft.codec import encode_conf_change
+from kvorum._member.raft.types import ConfChange, ConfState, Entry, EntryType
+from kvorum._member.server.apply.applier import Applier
+from kvorum._member.server.apply.auth_applier import AuthApplier
+from kvorum._member.server.apply.meta_bucket import read_consistent_index, write_consistent_index
+from kvorum._member.server.apply.state_machine import StateMachine
+from kvorum._member.server.consensus.applied_feed import AppliedBatch
+from kvorum._member.server.consensus.proposer import Proposer, send_error
+from kvorum._member.server.consensus.request_codec import RequestIdGenerator
+from kvorum._member.server.kv.permissions import PermissionChecker
+from kvorum._member.server.kv.quota import BackendQuota
+from kvorum._member.server.kv.request_parser import from_message
+from kvorum._member.server.kv.response_header import ResponseHeaderEncoder
+from kvorum._member.server.kv.validate import validate_request
+from kvorum._member.server.responses.chunked_reads import ChunkedReadScheduler
+from kvorum._member.server.responses.latency_metrics import WriteLatencyRecorder
+from kvorum._member.server.responses.responder import Responder
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import membershippb
+from kvorum._wire.pb.varint import encode_varint
+from kvorum._wire.pb.wire_encoding import encode_delimited, encode_tag
 from tests.unit.member.server.caller_and_store_fixtures import RecordingCaller, StoreFixture
 from tests.unit.member.server.kv_model import SAMPLE_KEYS
 

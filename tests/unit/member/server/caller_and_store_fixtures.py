@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from kvorum.common.types import ANONYMOUS
-from kvorum.member.backend import Backend
-from kvorum.member.lease.lessor import Lessor
-from kvorum.member.mvcc.store import Store
+from kvorum._common.types import ANONYMOUS
+from kvorum._member.backend import Backend
+from kvorum._member.lease.lessor import Lessor
+from kvorum._member.mvcc.store import Store
 
 
 class MessageRecordingCaller:

@@ -9,9 +9,9 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from kvorum.common import errors
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
+from kvorum._common import errors
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 
 SAMPLE_KEYS = [b"a", b"a\0", b"ab", b"b", b"ba", b"c", b"c\xff", b"\0", b"\xff\xff"]
 KeyValueMap = dict[bytes, mvccpb.KeyValue]

@@ -8,22 +8,22 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from types import SimpleNamespace
 from typing import Any, NamedTuple, ParamSpec
 
-from kvorum.common.metrics.definitions import ServerMetrics
-from kvorum.common.metrics.types import MetricRegistry
-from kvorum.common.request_error_log import log_request_error
-from kvorum.common.types import Index, MemberID
-from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.raft.progress import ProgressState
-from kvorum.member.raft.types import ConfChange
-from kvorum.member.server.cluster.leader_forward import LeaderForwarder
-from kvorum.member.server.cluster.membership_changes import MembershipManager
-from kvorum.member.server.consensus.applied_feed import AppliedBatch, AppliedFeed
-from kvorum.member.server.consensus.apply_wait import ApplyWaiter
-from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
-from kvorum.member.server.consensus.proposer import Caller, Proposal, Proposer
-from kvorum.member.server.consensus.request_codec import RequestIdGenerator
-from kvorum.member.server.leadership.tracker import LeaderTracker
-from tests.harness.fake_backend import InMemoryBackend
+from harness.fake_backend import InMemoryBackend
+from kvorum._common.metrics.definitions import ServerMetrics
+from kvorum._common.metrics.types import MetricRegistry
+from kvorum._common.request_error_log import log_request_error
+from kvorum._common.types import Index, MemberID
+from kvorum._member.membership import ClusterMember, RaftCluster
+from kvorum._member.raft.progress import ProgressState
+from kvorum._member.raft.types import ConfChange
+from kvorum._member.server.cluster.leader_forward import LeaderForwarder
+from kvorum._member.server.cluster.membership_changes import MembershipManager
+from kvorum._member.server.consensus.applied_feed import AppliedBatch, AppliedFeed
+from kvorum._member.server.consensus.apply_wait import ApplyWaiter
+from kvorum._member.server.consensus.linearizable_reads import LinearizableReadQueue
+from kvorum._member.server.consensus.proposer import Caller, Proposal, Proposer
+from kvorum._member.server.consensus.request_codec import RequestIdGenerator
+from kvorum._member.server.leadership.tracker import LeaderTracker
 
 LOCAL_ID, SECOND_ID, THIRD_ID = MemberID(0xA1), MemberID(0xB2), MemberID(0xC3)
 CLUSTER_ID = 0x77

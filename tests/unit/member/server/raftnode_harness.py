@@ -8,14 +8,14 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.null_transport import NullTransport
-from kvorum.member.raft.codec import encode_conf_change
-from kvorum.member.raft.config import Config
-from kvorum.member.raft.rawnode import RawNode
-from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import (
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.membership import ClusterMember
+from kvorum._member.peer.null_transport import NullTransport
+from kvorum._member.raft.codec import encode_conf_change
+from kvorum._member.raft.config import Config
+from kvorum._member.raft.rawnode import RawNode
+from kvorum._member.raft.storage import MemoryStorage
+from kvorum._member.raft.types import (
     NO_LIMIT,
     ConfChange,
     ConfState,
@@ -26,16 +26,16 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.member.server.consensus.applied_feed import AppliedBatch
-from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
-from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.consensus.raftnode import RaftNode
-from kvorum.member.server.consensus.request_codec import RequestIdGenerator
-from kvorum.member.server.disk.wal_writer import WALWriter
-from kvorum.member.wal.encoder import WriteBatch
-from kvorum.member.wal.errors import WALWriteError
-from kvorum.member.wal.log import WriteSyncDurations
-from kvorum.pb import etcdserverpb as pb
+from kvorum._member.server.consensus.applied_feed import AppliedBatch
+from kvorum._member.server.consensus.linearizable_reads import LinearizableReadQueue
+from kvorum._member.server.consensus.proposer import Proposer
+from kvorum._member.server.consensus.raftnode import RaftNode
+from kvorum._member.server.consensus.request_codec import RequestIdGenerator
+from kvorum._member.server.disk.wal_writer import WALWriter
+from kvorum._member.wal.encoder import WriteBatch
+from kvorum._member.wal.errors import WALWriteError
+from kvorum._member.wal.log import WriteSyncDurations
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.server.caller_and_store_fixtures import RecordingCaller
 
 LOCAL_ID = MemberID(5)

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 import uvloop
 
-from kvorum.member.server.disk import aio_fsync
-from kvorum.member.server.disk.aio_fsync import AioFileSyncer
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.prerequisites import require_prerequisite
+from harness.polling import HANG_SECONDS
+from harness.prerequisites import require_prerequisite
+from kvorum._member.server.disk import aio_fsync
+from kvorum._member.server.disk.aio_fsync import AioFileSyncer
 
 SyncScenario = Callable[[AioFileSyncer, int], Awaitable[None]]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvorum.member.server.consensus.applied_feed import AppliedBatch, AppliedFeed
+from kvorum._member.server.consensus.applied_feed import AppliedBatch, AppliedFeed
 
 
 class OneShotSubscriber:

@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import Index, LeaseID, MemberID, Term
-from kvorum.member.raft.types import ConfChange, ConfState, Entry, EntryType
-from kvorum.member.server.consensus import proposer as proposer_module
-from kvorum.member.server.consensus.proposer import CONF_CHANGE
-from kvorum.member.server.consensus.request_codec import decode_request, encode_request
-from kvorum.member.server.errors import ApplyError
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import membershippb
-from kvorum.pb.varint import encode_varint
+from kvorum._common import errors
+from kvorum._common.types import Index, LeaseID, MemberID, Term
+from kvorum._member.raft.types import ConfChange, ConfState, Entry, EntryType
+from kvorum._member.server.consensus import proposer as proposer_module
+from kvorum._member.server.consensus.proposer import CONF_CHANGE
+from kvorum._member.server.consensus.request_codec import decode_request, encode_request
+from kvorum._member.server.errors import ApplyError
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import membershippb
+from kvorum._wire.pb.varint import encode_varint
 from tests.unit.member.server.applier_harness import (
     CLUSTER_ID,
     LOCAL_ID,

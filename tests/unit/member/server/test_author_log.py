@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.ipc import author_log
-from kvorum.member.ipc.author_log import AuthorLogWriter, read_author_log
+from kvorum._member.ipc import author_log
+from kvorum._member.ipc.author_log import AuthorLogWriter, read_author_log
 
 
 def append(writer: AuthorLogWriter, revision: int, compacted: int = 0) -> None:

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import Revision
-from kvorum.member.server.consensus.proposer import Caller
-from kvorum.member.server.maintenance.autocompact import (
+from kvorum._common import errors
+from kvorum._common.types import Revision
+from kvorum._member.server.consensus.proposer import Caller
+from kvorum._member.server.maintenance.autocompact import (
     HOUR_SECONDS,
     REVISION_INTERVAL_SECONDS,
     AutoCompactor,

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.types import MemberID
-from kvorum.member.membership import RaftCluster
-from kvorum.member.server.leadership.transfer import LeaderTransfer
-from tests.harness.fake_backend import InMemoryBackend
+from harness.fake_backend import InMemoryBackend
+from kvorum._common.types import MemberID
+from kvorum._member.membership import RaftCluster
+from kvorum._member.server.leadership.transfer import LeaderTransfer
 from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
     SECOND_ID,

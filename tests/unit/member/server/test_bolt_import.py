@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.backend import Backend, bulk_load
-from kvorum.member.server.errors import BadDataDirectoryError
-from kvorum.member.server.snapshots import bolt_import
-from kvorum.member.server.snapshots.bolt_import import import_bolt_database
-from kvorum.member.snap import bolt_convert
-from kvorum.member.snap.bolt_writer import write_bolt_file
+from kvorum._member.backend import Backend, bulk_load
+from kvorum._member.server.errors import BadDataDirectoryError
+from kvorum._member.server.snapshots import bolt_import
+from kvorum._member.server.snapshots.bolt_import import import_bolt_database
+from kvorum._member.snap import bolt_convert
+from kvorum._member.snap.bolt_writer import write_bolt_file
 
 BUCKET_CONTENTS = {
     b"alarm": [(b"\x08\x01\x10\x01", b"")],

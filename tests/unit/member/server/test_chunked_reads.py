@@ -10,23 +10,23 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors, scheduler
-from kvorum.common.scheduler import FairScheduler
-from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
-from kvorum.member.backend import Backend
-from kvorum.member.mvcc.index import layered_index
-from kvorum.member.mvcc.store import Store
-from kvorum.member.server.kv import range_requests
-from kvorum.member.server.kv.range_requests import ReadSteps, read_range
-from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
-from kvorum.member.server.responses import chunked_reads
-from kvorum.member.server.responses.chunked_reads import ChunkedReadScheduler
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.compaction_runner import run_compaction
-from tests.harness.store_steps import (
+from harness.compaction_runner import run_compaction
+from harness.store_steps import (
     delete_range,
     execute_range,
 )
+from kvorum._common import errors, scheduler
+from kvorum._common.scheduler import FairScheduler
+from kvorum._common.types import ANONYMOUS, LeaseID, MemberID
+from kvorum._member.backend import Backend
+from kvorum._member.mvcc.index import layered_index
+from kvorum._member.mvcc.store import Store
+from kvorum._member.server.kv import range_requests
+from kvorum._member.server.kv.range_requests import ReadSteps, read_range
+from kvorum._member.server.kv.response_header import ResponseHeaderEncoder
+from kvorum._member.server.responses import chunked_reads
+from kvorum._member.server.responses.chunked_reads import ChunkedReadScheduler
+from kvorum._wire.pb import etcdserverpb as pb
 
 pytestmark = pytest.mark.interpreted_only  # these tests patch the size limits
 

@@ -9,26 +9,26 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.errors import EtcdError
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.membership import Version
-from kvorum.member.raft.codec import encode_conf_change
-from kvorum.member.raft.types import ConfChange, Entry, EntryType
-from kvorum.member.server.consensus.request_codec import RequestIdGenerator, encode_request
-from kvorum.member.server.versions.cluster_version import (
+from harness.fake_backend import InMemoryBackend
+from kvorum._common import errors
+from kvorum._common.errors import EtcdError
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.membership import Version
+from kvorum._member.raft.codec import encode_conf_change
+from kvorum._member.raft.types import ConfChange, Entry, EntryType
+from kvorum._member.server.consensus.request_codec import RequestIdGenerator, encode_request
+from kvorum._member.server.versions.cluster_version import (
     ClusterVersionMonitor,
     MemberVersionFetcher,
 )
-from kvorum.member.server.versions.downgrade import DowngradeManager
-from kvorum.member.server.versions.storage_version import (
+from kvorum._member.server.versions.downgrade import DowngradeManager
+from kvorum._member.server.versions.storage_version import (
     StorageMigrationError,
     detect_storage_version,
     get_target_storage_version,
     migrate_storage_schema,
 )
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.fake_backend import InMemoryBackend
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
     SECOND_ID,

@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import step_timer
-from kvorum.common.types import LeaseID
-from kvorum.member.backend.derived_index_file import ChecksummedIndexTable
-from kvorum.member.backend.reader import BackendReader
-from kvorum.member.mvcc.store import Store
-from kvorum.member.server.kv.range_requests import EvictableChunk, read_first_kvs, read_range
-from kvorum.member.server.kv.request_parser import from_message
-from kvorum.member.server.kv.txn import OPS_PER_STEP, execute_write_txn
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.compaction_runner import find_superseded_sync
+from harness.compaction_runner import find_superseded_sync
+from kvorum._common import step_timer
+from kvorum._common.types import LeaseID
+from kvorum._member.backend.derived_index_file import ChecksummedIndexTable
+from kvorum._member.backend.reader import BackendReader
+from kvorum._member.mvcc.store import Store
+from kvorum._member.server.kv.range_requests import EvictableChunk, read_first_kvs, read_range
+from kvorum._member.server.kv.request_parser import from_message
+from kvorum._member.server.kv.txn import OPS_PER_STEP, execute_write_txn
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.server.caller_and_store_fixtures import open_store_fixture
 from tests.unit.member.server.test_txn import make_compare, put_op
 

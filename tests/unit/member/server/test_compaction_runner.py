@@ -10,16 +10,16 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from kvorum.common.metrics.definitions import MemberMetricGroups
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import Backend, CommitError
-from kvorum.member.mvcc.store import Store
-from kvorum.member.mvcc.watch.hub import WatchHub
-from kvorum.member.server.maintenance import compaction
-from kvorum.member.server.maintenance.compaction import CompactionRunner
-from kvorum.member.server.task_manager import TaskManager
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.store_steps import delete_range
+from harness.polling import HANG_SECONDS
+from harness.store_steps import delete_range
+from kvorum._common.metrics.definitions import MemberMetricGroups
+from kvorum._common.types import LeaseID
+from kvorum._member.backend import Backend, CommitError
+from kvorum._member.mvcc.store import Store
+from kvorum._member.mvcc.watch.hub import WatchHub
+from kvorum._member.server.maintenance import compaction
+from kvorum._member.server.maintenance.compaction import CompactionRunner
+from kvorum._member.server.task_manager import TaskManager
 from tests.unit.member.mvcc.watch_harness import FakeWatchClient, encode_response_header
 
 FINISHED_COMPACT_KEY = b"finishedCompactRev"

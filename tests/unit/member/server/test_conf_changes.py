@@ -6,13 +6,13 @@ import json
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.membership import ClusterMember, RaftCluster, conf_change_codec
-from kvorum.member.membership.conf_change_codec import NO_CHANGE, MemberChangeResult
-from kvorum.member.raft.codec import encode_conf_change
-from kvorum.member.raft.types import ConfChange, ConfChangeType, ConfState, Entry
-from kvorum.member.server.apply.confchange import (
+from kvorum._common import errors
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.membership import ClusterMember, RaftCluster, conf_change_codec
+from kvorum._member.membership.conf_change_codec import NO_CHANGE, MemberChangeResult
+from kvorum._member.raft.codec import encode_conf_change
+from kvorum._member.raft.types import ConfChange, ConfChangeType, ConfState, Entry
+from kvorum._member.server.apply.confchange import (
     ConfChangeResult,
     apply_conf_change,
     replay_conf_change,

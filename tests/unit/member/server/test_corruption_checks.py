@@ -9,13 +9,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import MemberID, Revision
-from kvorum.member.mvcc.hash import KeyValueHash
-from kvorum.member.server.cluster.peer_hashes import ClusterIDMismatchError, PeerHashResult
-from kvorum.member.server.errors import CorruptMemberError
-from kvorum.member.server.repair.compare import corruption
-from kvorum.member.server.repair.compare.corruption import (
+from kvorum._common import errors
+from kvorum._common.types import MemberID, Revision
+from kvorum._member.mvcc.hash import KeyValueHash
+from kvorum._member.server.cluster.peer_hashes import ClusterIDMismatchError, PeerHashResult
+from kvorum._member.server.errors import CorruptMemberError
+from kvorum._member.server.repair.compare import corruption
+from kvorum._member.server.repair.compare.corruption import (
     WHOLE_CLUSTER_ID,
     CorruptionCheckDependencies,
     CorruptionChecker,

@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 
-from kvorum.bolt.reader import BoltFile
-from kvorum.common.types import Index, Term
-from kvorum.common.worker_processes import Worker
-from kvorum.member.backend import Backend, BackendError, ReadView, ViewClosedError
-from kvorum.member.server.apply.meta_bucket import write_consistent_index
-from kvorum.member.server.snapshots import db_chunk_sources, db_stream
-from kvorum.member.server.snapshots.db_stream import DatabaseStream, open_database_stream
-from kvorum.member.snap.bolt_export import BoltExporter
-from tests.harness.async_runner import async_test, poll_until
-from tests.harness.polling import HANG_SECONDS
+from harness.async_runner import async_test, poll_until
+from harness.polling import HANG_SECONDS
+from kvorum._common.types import Index, Term
+from kvorum._common.worker_processes import Worker
+from kvorum._member.backend import Backend, BackendError, ReadView, ViewClosedError
+from kvorum._member.server.apply.meta_bucket import write_consistent_index
+from kvorum._member.server.snapshots import db_chunk_sources, db_stream
+from kvorum._member.server.snapshots.db_stream import DatabaseStream, open_database_stream
+from kvorum._member.snap.bolt_export import BoltExporter
+from kvorum._wire.bolt.reader import BoltFile
 
 pytestmark = pytest.mark.slow  # exports run in subprocesses
 

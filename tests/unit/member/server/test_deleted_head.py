@@ -7,11 +7,11 @@ import random
 
 import pytest
 
-from kvorum.member.server.kv.range_requests import read_range
-from kvorum.member.server.kv.short_lists import is_short_list, try_short_list
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.random_seeds import parametrize_seeds
-from tests.harness.store_steps import execute_range, run_steps
+from harness.random_seeds import parametrize_seeds
+from harness.store_steps import execute_range, run_steps
+from kvorum._member.server.kv.range_requests import read_range
+from kvorum._member.server.kv.short_lists import is_short_list, try_short_list
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.server.test_queue_ranges import (  # noqa: F401 - fixtures
     NO_LEASE,
     delete_key,

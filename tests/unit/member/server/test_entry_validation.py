@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 from google.protobuf import message_factory
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.membership import ClusterMember
-from kvorum.member.raft.codec import encode_conf_change
-from kvorum.member.raft.types import ConfChange, ConfChangeType, Entry, EntryType
-from kvorum.member.server.consensus.request_codec import REQUEST_TAGS, encode_request
-from kvorum.member.server.errors import ApplyError
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import is_repeated
-from kvorum.pb.varint import encode_varint
-from kvorum.pb.wire_encoding import encode_delimited, encode_tag
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.membership import ClusterMember
+from kvorum._member.raft.codec import encode_conf_change
+from kvorum._member.raft.types import ConfChange, ConfChangeType, Entry, EntryType
+from kvorum._member.server.consensus.request_codec import REQUEST_TAGS, encode_request
+from kvorum._member.server.errors import ApplyError
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import is_repeated
+from kvorum._wire.pb.varint import encode_varint
+from kvorum._wire.pb.wire_encoding import encode_delimited, encode_tag
 from tests.unit.member.server.applier_harness import ApplierHarness, make_bootstrap_entry
 
 REQUEST_COUNT = 3000

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.member.server.job_limiter import JobLimiter
+from kvorum._common import errors
+from kvorum._member.server.job_limiter import JobLimiter
 from tests.unit.member.server.membership_harness import run_in_new_loop
 
 

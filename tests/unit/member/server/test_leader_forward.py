@@ -13,18 +13,18 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.member.membership import ClusterMember
-from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.cluster import leader_forward
-from kvorum.member.server.cluster.leader_forward import (
+from harness.async_runner import poll_until
+from kvorum._common import errors
+from kvorum._member.membership import ClusterMember
+from kvorum._member.peer.http_client import HttpClient
+from kvorum._member.server.cluster import leader_forward
+from kvorum._member.server.cluster.leader_forward import (
     CONNECT_BURST,
     CONNECT_INTERVAL_SECONDS,
     ConnectionPacer,
 )
-from kvorum.net.dialer import Dialer
-from kvorum.net.urls import URL
-from tests.harness.async_runner import poll_until
+from kvorum._wire.net.dialer import Dialer
+from kvorum._wire.net.urls import URL
 from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
     SECOND_ID,

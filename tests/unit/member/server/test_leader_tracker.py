@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kvorum.common.types import Index, MemberID
+from kvorum._common.types import Index, MemberID
 from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
     SECOND_ID,

@@ -5,13 +5,13 @@ from __future__ import annotations
 from math import inf
 from unittest.mock import Mock
 
-from kvorum.common import errors
-from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
-from kvorum.member.lease.lessor import Lessor, LessorLimits
-from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.consensus.request_codec import RequestIdGenerator
-from kvorum.member.server.maintenance.lease_expiry import MAX_IN_FLIGHT, ExpiredLeaseRevoker
-from tests.harness.lessor_helpers import apply_lease_grant
+from harness.lessor_helpers import apply_lease_grant
+from kvorum._common import errors
+from kvorum._common.types import ANONYMOUS, LeaseID, MemberID
+from kvorum._member.lease.lessor import Lessor, LessorLimits
+from kvorum._member.server.consensus.proposer import Proposer
+from kvorum._member.server.consensus.request_codec import RequestIdGenerator
+from kvorum._member.server.maintenance.lease_expiry import MAX_IN_FLIGHT, ExpiredLeaseRevoker
 
 
 class LeaseExpiryHarness:

@@ -9,12 +9,18 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import Index, LeaseID, MemberID
-from kvorum.member.lease.lessor import Lessor
-from kvorum.member.membership import ClusterMember
-from kvorum.member.server.cluster import leader_forward, lease_forward
-from kvorum.member.server.cluster.lease_forward import (
+from harness.async_runner import poll_until
+from harness.lessor_helpers import (
+    apply_lease_checkpoint,
+    apply_lease_grant,
+    apply_lease_revoke,
+)
+from kvorum._common import errors
+from kvorum._common.types import Index, LeaseID, MemberID
+from kvorum._member.lease.lessor import Lessor
+from kvorum._member.membership import ClusterMember
+from kvorum._member.server.cluster import leader_forward, lease_forward
+from kvorum._member.server.cluster.lease_forward import (
     BATCH_PATH,
     BATCH_SIZE,
     PENDING,
@@ -23,15 +29,9 @@ from kvorum.member.server.cluster.lease_forward import (
     decode_batch,
     encode_batch,
 )
-from kvorum.member.server.consensus.awaitable_requests import RequestFailedError
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import leasepb
-from tests.harness.async_runner import poll_until
-from tests.harness.lessor_helpers import (
-    apply_lease_checkpoint,
-    apply_lease_grant,
-    apply_lease_revoke,
-)
+from kvorum._member.server.consensus.awaitable_requests import RequestFailedError
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import leasepb
 from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
     SECOND_ID,

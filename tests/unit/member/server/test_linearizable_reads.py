@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import ANONYMOUS, Index
-from kvorum.member.backend.errors import CorruptDatabaseError, CorruptIndexFileError
-from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
+from kvorum._common import errors
+from kvorum._common.types import ANONYMOUS, Index
+from kvorum._member.backend.errors import CorruptDatabaseError, CorruptIndexFileError
+from kvorum._member.server.consensus.linearizable_reads import LinearizableReadQueue
 
 
 class ReadQueueHarness:

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.errors import EtcdError
-from kvorum.common.types import MemberID
-from kvorum.member.membership import conf_change_codec
-from kvorum.member.raft.types import ConfChange, ConfChangeType
-from kvorum.member.server.cluster.membership_changes import (
+from kvorum._common import errors
+from kvorum._common.errors import EtcdError
+from kvorum._common.types import MemberID
+from kvorum._member.membership import conf_change_codec
+from kvorum._member.raft.types import ConfChange, ConfChangeType
+from kvorum._member.server.cluster.membership_changes import (
     members_to_json,
 )
 from tests.unit.member.server.membership_harness import (

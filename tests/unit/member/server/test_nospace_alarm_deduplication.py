@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from kvorum.common import errors
-from kvorum.member.alarm import AlarmStore
-from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.consensus.request_codec import RequestIdGenerator
-from kvorum.member.server.kv.quota import BackendQuota
-from kvorum.member.server.maintenance.nospace_alarm import NoSpaceAlarm
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.fake_backend import InMemoryBackend
+from harness.fake_backend import InMemoryBackend
+from kvorum._common import errors
+from kvorum._member.alarm import AlarmStore
+from kvorum._member.server.consensus.proposer import Proposer
+from kvorum._member.server.consensus.request_codec import RequestIdGenerator
+from kvorum._member.server.kv.quota import BackendQuota
+from kvorum._member.server.maintenance.nospace_alarm import NoSpaceAlarm
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.server.caller_and_store_fixtures import RecordingCaller
 from tests.unit.member.server.membership_harness import LOCAL_ID
 

@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.mvcc import store as store_module
-from kvorum.member.mvcc import store_reader
-from kvorum.member.mvcc.index import count_history
-from kvorum.member.mvcc.store import Store
-from kvorum.member.server.kv.range_requests import read_range
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.compaction_runner import run_compaction_sync
-from tests.harness.store_steps import (
+from harness.compaction_runner import run_compaction_sync
+from harness.store_steps import (
     delete_range,
     execute_range,
     run_steps,
 )
+from kvorum._member.mvcc import store as store_module
+from kvorum._member.mvcc import store_reader
+from kvorum._member.mvcc.index import count_history
+from kvorum._member.mvcc.store import Store
+from kvorum._member.server.kv.range_requests import read_range
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.server.caller_and_store_fixtures import open_store_fixture
 from tests.unit.member.server.kv_model import SAMPLE_KEYS, KVModel, evaluate_range
 from tests.unit.member.server.test_range_requests import (

@@ -9,20 +9,20 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import MemberID, Revision
-from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
-from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.mvcc.hash import KeyValueHash
-from kvorum.member.server.cluster import peer_hashes
-from kvorum.member.server.cluster.peer_hashes import (
+from harness.async_runner import async_test
+from harness.fake_backend import InMemoryBackend
+from kvorum._common import errors
+from kvorum._common.types import MemberID, Revision
+from kvorum._member.membership import ClusterMember, RaftCluster
+from kvorum._member.mvcc.hash import KeyValueHash
+from kvorum._member.server.cluster import peer_hashes
+from kvorum._member.server.cluster.peer_hashes import (
     ClusterIDMismatchError,
     HashKVHandler,
     PeerHashClient,
     PeerHashResult,
 )
-from tests.harness.async_runner import async_test
-from tests.harness.fake_backend import InMemoryBackend
+from kvorum._wire.http2.server.http_messages import HttpRequest, HttpResponse
 from tests.unit.member.server.log_capture import read_log_messages
 
 LOCAL_ID, PEER_B, PEER_C = MemberID(0xA), MemberID(0xB), MemberID(0xC)

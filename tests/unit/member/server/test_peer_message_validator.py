@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.types import Entry, Message, MsgType
-from kvorum.member.server.consensus import message_filter as filter_module
-from kvorum.member.server.consensus.request_codec import encode_request
-from kvorum.member.server.errors import ApplyError, LogLossError
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.varint import encode_varint
-from kvorum.pb.wire_encoding import encode_delimited
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.types import Entry, Message, MsgType
+from kvorum._member.server.consensus import message_filter as filter_module
+from kvorum._member.server.consensus.request_codec import encode_request
+from kvorum._member.server.errors import ApplyError, LogLossError
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb.varint import encode_varint
+from kvorum._wire.pb.wire_encoding import encode_delimited
 from tests.unit.member.server.test_raft_message_inbox import (
     LEADER_ID,
     LOCAL_ID,

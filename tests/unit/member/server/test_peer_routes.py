@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import Index, LeaseID
-from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
-from kvorum.member.lease.lessor import Lessor
-from kvorum.member.membership import conf_change_codec
-from kvorum.member.mvcc.index.layered_index import LayeredIndex
-from kvorum.member.mvcc.revision import encode_rev_key
-from kvorum.member.server.cluster.lease_forward import (
+from harness.lessor_helpers import apply_lease_grant
+from kvorum._common import errors
+from kvorum._common.types import Index, LeaseID
+from kvorum._member.lease.lessor import Lessor
+from kvorum._member.membership import conf_change_codec
+from kvorum._member.mvcc.index.layered_index import LayeredIndex
+from kvorum._member.mvcc.revision import encode_rev_key
+from kvorum._member.server.cluster.lease_forward import (
     BATCH_PATH,
     BATCH_SIZE,
     PENDING,
@@ -23,11 +23,11 @@ from kvorum.member.server.cluster.lease_forward import (
     LeaseForwarder,
     encode_batch,
 )
-from kvorum.member.server.cluster.peer_routes import MAX_LEASE_REQUEST_BYTES, PeerHttpHandlers
-from kvorum.member.server.consensus import apply_wait
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import leasepb
-from tests.harness.lessor_helpers import apply_lease_grant
+from kvorum._member.server.cluster.peer_routes import MAX_LEASE_REQUEST_BYTES, PeerHttpHandlers
+from kvorum._member.server.consensus import apply_wait
+from kvorum._wire.http2.server.http_messages import HttpRequest, HttpResponse
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import leasepb
 from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
     SECOND_ID,

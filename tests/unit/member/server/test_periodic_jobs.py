@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.thread_pool import poll_in_thread
-from kvorum.member.server.task_manager import TaskManager
+from kvorum._common.thread_pool import poll_in_thread
+from kvorum._member.server.task_manager import TaskManager
 
 
 class ManualLoop:

@@ -2,16 +2,16 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import MemberID
-from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.consensus.request_codec import (
+from kvorum._common import errors
+from kvorum._common.types import MemberID
+from kvorum._member.server.consensus.proposer import Proposer
+from kvorum._member.server.consensus.request_codec import (
     REQUEST_TAGS,
     RequestIdGenerator,
     decode_request,
 )
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import membershippb
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import membershippb
 from tests.unit.member.server.caller_and_store_fixtures import MessageRecordingCaller
 
 

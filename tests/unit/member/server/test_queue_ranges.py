@@ -8,18 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import LeaseID
-from kvorum.member.mvcc import store as store_module
-from kvorum.member.mvcc import store_reader
-from kvorum.member.mvcc.index import count_history, creation_order, layered_index
-from kvorum.member.mvcc.store import Store, WriteTxn
-from kvorum.member.mvcc.store_reader import StoreSnapshot
-from kvorum.member.server.kv import queue_ranges
-from kvorum.member.server.kv.range_requests import ReadSteps, read_range
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.compaction_runner import prune_index_sync, run_compaction_sync
-from tests.harness.random_seeds import parametrize_seeds
-from tests.harness.store_steps import delete_range, execute_range, run_steps
+from harness.compaction_runner import prune_index_sync, run_compaction_sync
+from harness.random_seeds import parametrize_seeds
+from harness.store_steps import delete_range, execute_range, run_steps
+from kvorum._common.types import LeaseID
+from kvorum._member.mvcc import store as store_module
+from kvorum._member.mvcc import store_reader
+from kvorum._member.mvcc.index import count_history, creation_order, layered_index
+from kvorum._member.mvcc.store import Store, WriteTxn
+from kvorum._member.mvcc.store_reader import StoreSnapshot
+from kvorum._member.server.kv import queue_ranges
+from kvorum._member.server.kv.range_requests import ReadSteps, read_range
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.server.caller_and_store_fixtures import open_store_fixture
 from tests.unit.member.server.test_request_costs import CostMeter
 

@@ -1,14 +1,14 @@
 from __future__ import annotations
 
-from kvorum.member.server.kv.quota import (
+from kvorum._member.server.kv.quota import (
     DEFAULT_QUOTA_BYTES,
     KEY_OVERHEAD_BYTES,
     LEASE_COST_BYTES,
     BackendQuota,
     compute_quota_cost,
 )
-from kvorum.member.server.kv.request_parser import from_message
-from kvorum.pb import etcdserverpb as pb
+from kvorum._member.server.kv.request_parser import from_message
+from kvorum._wire.pb import etcdserverpb as pb
 
 MIB = 1024 * 1024
 

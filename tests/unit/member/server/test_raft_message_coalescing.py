@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.types import Entry, Message, MsgType
-from kvorum.member.server.consensus.outbox import (
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.types import Entry, Message, MsgType
+from kvorum._member.server.consensus.outbox import (
     COMMIT_UPDATE_DELAY_SECONDS,
     NO_DELAY_WINDOW_SECONDS,
     RaftOutbox,

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.codec import encode_conf_change
-from kvorum.member.raft.config import Config
-from kvorum.member.raft.rawnode import RawNode
-from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import (
+from kvorum._common import errors
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.codec import encode_conf_change
+from kvorum._member.raft.config import Config
+from kvorum._member.raft.rawnode import RawNode
+from kvorum._member.raft.storage import MemoryStorage
+from kvorum._member.raft.types import (
     ConfChange,
     ConfChangeType,
     ConfState,
@@ -21,12 +21,12 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.member.server.consensus import inbox as inbox_module
-from kvorum.member.server.consensus.inbox import RaftInbox
-from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.consensus.request_codec import RequestIdGenerator
-from kvorum.member.server.errors import ApplyError
-from kvorum.pb import etcdserverpb as pb
+from kvorum._member.server.consensus import inbox as inbox_module
+from kvorum._member.server.consensus.inbox import RaftInbox
+from kvorum._member.server.consensus.proposer import Proposer
+from kvorum._member.server.consensus.request_codec import RequestIdGenerator
+from kvorum._member.server.errors import ApplyError
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.server.caller_and_store_fixtures import RecordingCaller
 
 LOCAL_ID, LEADER_ID, PEER_ID = MemberID(1), MemberID(2), MemberID(3)

@@ -9,24 +9,24 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import failpoint
-from kvorum.common.types import Index, MemberID, Revision, Term
-from kvorum.member.backend.disk_thread import DiskThread
-from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import ConfState, Entry, EntryType, HardState, Snapshot
-from kvorum.member.server.consensus.applied_feed import AppliedBatch
-from kvorum.member.server.snapshots import snapshotter
-from kvorum.member.server.snapshots.snapshotter import Snapshotter
-from kvorum.member.snap.errors import SnapError
-from kvorum.member.snap.snapshotter import SaveDurations, SnapshotFiles
-from kvorum.member.wal.errors import WALError
-from kvorum.member.wal.log import WAL, open_log
-from kvorum.member.wal.reader import find_latest_snapshot
-from tests.harness.fake_backend import InMemoryBackend
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.v2store_parser import parse_v2_store
-from tests.harness.wal_frames import read_wal_snapshot_records
+from harness.fake_backend import InMemoryBackend
+from harness.polling import HANG_SECONDS
+from harness.v2store_parser import parse_v2_store
+from harness.wal_frames import read_wal_snapshot_records
+from kvorum._common import failpoint
+from kvorum._common.types import Index, MemberID, Revision, Term
+from kvorum._member.backend.disk_thread import DiskThread
+from kvorum._member.membership import ClusterMember, RaftCluster
+from kvorum._member.raft.storage import MemoryStorage
+from kvorum._member.raft.types import ConfState, Entry, EntryType, HardState, Snapshot
+from kvorum._member.server.consensus.applied_feed import AppliedBatch
+from kvorum._member.server.snapshots import snapshotter
+from kvorum._member.server.snapshots.snapshotter import Snapshotter
+from kvorum._member.snap.errors import SnapError
+from kvorum._member.snap.snapshotter import SaveDurations, SnapshotFiles
+from kvorum._member.wal.errors import WALError
+from kvorum._member.wal.log import WAL, open_log
+from kvorum._member.wal.reader import find_latest_snapshot
 
 LOCAL_ID = MemberID(5)
 CONF_STATE = ConfState((LOCAL_ID,))

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.errors import ProposalDroppedError
-from kvorum.member.raft.rawnode import RawNode
-from kvorum.member.raft.types import (
+from kvorum._common import errors
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.errors import ProposalDroppedError
+from kvorum._member.raft.rawnode import RawNode
+from kvorum._member.raft.types import (
     ConfChange,
     ConfChangeType,
     ConfState,
@@ -27,8 +27,8 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.member.server.consensus import apply_driver, log_persister
-from kvorum.member.wal.errors import WALWriteError
+from kvorum._member.server.consensus import apply_driver, log_persister
+from kvorum._member.wal.errors import WALWriteError
 from tests.unit.member.server.caller_and_store_fixtures import RecordingCaller
 from tests.unit.member.server.raftnode_harness import LOCAL_ID, RaftNodeHarness
 

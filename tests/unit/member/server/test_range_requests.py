@@ -11,26 +11,26 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import CorruptDatabaseError
-from kvorum.member.mvcc.index.layered_index import LayeredIndex
-from kvorum.member.mvcc.kv_codec import decode_key
-from kvorum.member.mvcc.revision import encode_rev_key
-from kvorum.member.mvcc.store import Store, WriteTxn
-from kvorum.member.mvcc.store_reader import StoreSnapshot
-from kvorum.member.server.kv.range_requests import (
+from harness.compaction_runner import run_compaction_sync
+from harness.store_steps import (
+    delete_range,
+    execute_range,
+    run_steps,
+)
+from kvorum._common.types import LeaseID
+from kvorum._member.backend import CorruptDatabaseError
+from kvorum._member.mvcc.index.layered_index import LayeredIndex
+from kvorum._member.mvcc.kv_codec import decode_key
+from kvorum._member.mvcc.revision import encode_rev_key
+from kvorum._member.mvcc.store import Store, WriteTxn
+from kvorum._member.mvcc.store_reader import StoreSnapshot
+from kvorum._member.server.kv.range_requests import (
     execute_get,
     is_simple_get,
     read_first_kvs,
     read_range,
 )
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.compaction_runner import run_compaction_sync
-from tests.harness.store_steps import (
-    delete_range,
-    execute_range,
-    run_steps,
-)
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.server.caller_and_store_fixtures import StoreFixture, open_store_fixture
 from tests.unit.member.server.kv_model import (
     SAMPLE_KEYS,

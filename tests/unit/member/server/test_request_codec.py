@@ -9,8 +9,8 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.common.types import ANONYMOUS, MemberID, Principal
-from kvorum.member.server.consensus.request_codec import (
+from kvorum._common.types import ANONYMOUS, MemberID, Principal
+from kvorum._member.server.consensus.request_codec import (
     REQUEST_TAGS,
     RequestIdGenerator,
     canonicalize_forwarded_entry,
@@ -19,12 +19,12 @@ from kvorum.member.server.consensus.request_codec import (
     encode_request,
     encode_without_unknown_fields,
 )
-from kvorum.member.server.kv.request_parser import from_message, parse_canonical
-from kvorum.member.server.kv.request_types import KvRequest
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import membershippb
-from kvorum.pb.varint import encode_varint, read_varint
-from kvorum.pb.wire_encoding import encode_delimited
+from kvorum._member.server.kv.request_parser import from_message, parse_canonical
+from kvorum._member.server.kv.request_types import KvRequest
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import membershippb
+from kvorum._wire.pb.varint import encode_varint, read_varint
+from kvorum._wire.pb.wire_encoding import encode_delimited
 
 
 def test_put_encoding_matches_etcd() -> None:

@@ -9,30 +9,30 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.key_ranges import KeyRangeSet
-from kvorum.common.types import LeaseID
-from kvorum.member.mvcc.index import count_history
-from kvorum.member.mvcc.index.layered_index import KEYS_PER_PAGE
-from kvorum.member.mvcc.store import Store
-from kvorum.member.mvcc.store_reader import BYTES_PER_STEP
-from kvorum.member.server.kv.range_requests import (
+from harness.compaction_runner import run_compaction_sync
+from harness.store_steps import delete_range, run_steps
+from kvorum._common.key_ranges import KeyRangeSet
+from kvorum._common.types import LeaseID
+from kvorum._member.mvcc.index import count_history
+from kvorum._member.mvcc.index.layered_index import KEYS_PER_PAGE
+from kvorum._member.mvcc.store import Store
+from kvorum._member.mvcc.store_reader import BYTES_PER_STEP
+from kvorum._member.server.kv.range_requests import (
     STREAM_CHUNK_BYTES,
     EvictableChunk,
     read_first_kvs,
     read_range,
 )
-from kvorum.member.server.kv.request_limits import TxnReadsTooMuchError
-from kvorum.member.server.kv.request_parser import from_message
-from kvorum.member.server.kv.txn import (
+from kvorum._member.server.kv.request_limits import TxnReadsTooMuchError
+from kvorum._member.server.kv.request_parser import from_message
+from kvorum._member.server.kv.txn import (
     OPS_PER_STEP,
     DeferredResponse,
     execute_read_txn,
     execute_write_txn,
 )
-from kvorum.member.server.kv.txn_compares import SCANNED_KEY_BYTES, MeteredReader
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.compaction_runner import run_compaction_sync
-from tests.harness.store_steps import delete_range, run_steps
+from kvorum._member.server.kv.txn_compares import SCANNED_KEY_BYTES, MeteredReader
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.server.caller_and_store_fixtures import open_store_fixture
 from tests.unit.member.server.test_txn import delete_op, make_compare, make_txn, put_op, range_op
 

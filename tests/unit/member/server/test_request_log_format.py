@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.request_error_log import MAX_LOGGED_CHARS, format_truncated_error
-from kvorum.member.server.observability import request_log_format
-from kvorum.member.server.observability.request_log_format import MAX_REQUEST_CHARS, format_request
-from kvorum.pb import etcdserverpb as pb
+from kvorum._common.request_error_log import MAX_LOGGED_CHARS, format_truncated_error
+from kvorum._member.server.observability import request_log_format
+from kvorum._member.server.observability.request_log_format import MAX_REQUEST_CHARS, format_request
+from kvorum._wire.pb import etcdserverpb as pb
 
 PUT_OP = pb.RequestOp(request_put=pb.PutRequest(key=b"a\xff", value=b"secret"))
 RANGE_OP = pb.RequestOp(request_range=pb.RangeRequest(key=b'"', limit=3))

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 from google.protobuf.message import DecodeError
 
-from kvorum.common import errors
-from kvorum.member.server.kv.request_parser import (
+from kvorum._common import errors
+from kvorum._member.server.kv.request_parser import (
     KINDS_BY_MESSAGE_TYPE,
     MAX_UNCHECKED_DEPTH,
     from_message,
     parse_canonical,
 )
-from kvorum.member.server.kv.request_types import (
+from kvorum._member.server.kv.request_types import (
     DeleteOp,
     EmptyOp,
     PutOp,
@@ -27,9 +27,9 @@ from kvorum.member.server.kv.request_types import (
     TxnEnd,
     TxnIf,
 )
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import is_repeated, lenient_decoder
-from kvorum.pb.wire_encoding import encode_delimited
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import is_repeated, lenient_decoder
+from kvorum._wire.pb.wire_encoding import encode_delimited
 
 NUMBERS = (0, 1, 127, 128, 1 << 14, 1 << 62, (1 << 63) - 1, -1, -(1 << 63))
 ENUM_VALUES = (0, 1, 2, 3, 4, 5, -1, (1 << 31) - 1)

@@ -6,13 +6,16 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.types import MemberID
-from kvorum.member.server.consensus.proposer import NullCaller, Proposer
-from kvorum.member.server.consensus.request_codec import RequestIdGenerator
-from kvorum.member.server.observability import slow_requests
-from kvorum.member.server.observability.slow_requests import MAX_MARKED_PROPOSALS, SlowRequestLogger
-from kvorum.member.server.observability.slow_steps import SlowStepTracker
-from kvorum.pb import etcdserverpb as pb
+from kvorum._common.types import MemberID
+from kvorum._member.server.consensus.proposer import NullCaller, Proposer
+from kvorum._member.server.consensus.request_codec import RequestIdGenerator
+from kvorum._member.server.observability import slow_requests
+from kvorum._member.server.observability.slow_requests import (
+    MAX_MARKED_PROPOSALS,
+    SlowRequestLogger,
+)
+from kvorum._member.server.observability.slow_steps import SlowStepTracker
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.unit.member.server.caller_and_store_fixtures import MessageRecordingCaller
 
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import failpoint
-from kvorum.common.types import Index
-from kvorum.member.server.snapshots import install
-from kvorum.member.snap.bolt_writer import write_bolt_file
-from kvorum.member.snap.errors import SnapError
+from kvorum._common import failpoint
+from kvorum._common.types import Index
+from kvorum._member.server.snapshots import install
+from kvorum._member.snap.bolt_writer import write_bolt_file
+from kvorum._member.snap.errors import SnapError
 
 SNAPSHOT_INDEX = Index(7)
 

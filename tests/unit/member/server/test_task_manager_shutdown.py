@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from kvorum.member.server.task_manager import TaskManager
-from tests.harness.async_runner import async_test
+from harness.async_runner import async_test
+from kvorum._member.server.task_manager import TaskManager
 
 
 @async_test

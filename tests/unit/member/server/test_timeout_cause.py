@@ -2,12 +2,12 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from kvorum.common import errors
-from kvorum.common.types import MemberID
-from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.peer.null_transport import NullTransport
-from kvorum.member.server.leadership.timeout_cause import TimeoutClassifier
-from tests.harness.fake_backend import InMemoryBackend
+from harness.fake_backend import InMemoryBackend
+from kvorum._common import errors
+from kvorum._common.types import MemberID
+from kvorum._member.membership import ClusterMember, RaftCluster
+from kvorum._member.peer.null_transport import NullTransport
+from kvorum._member.server.leadership.timeout_cause import TimeoutClassifier
 
 LOCAL_ID, PEER_B, PEER_C = MemberID(1), MemberID(2), MemberID(3)
 

@@ -6,11 +6,11 @@ from collections.abc import Iterable
 
 import pytest
 
-from kvorum.common.types import MemberID
-from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.membership.conf_change_codec import MemberChangeResult
-from kvorum.member.server.cluster.transport_peers import TransportPeerUpdater
-from tests.harness.fake_backend import InMemoryBackend
+from harness.fake_backend import InMemoryBackend
+from kvorum._common.types import MemberID
+from kvorum._member.membership import ClusterMember, RaftCluster
+from kvorum._member.membership.conf_change_codec import MemberChangeResult
+from kvorum._member.server.cluster.transport_peers import TransportPeerUpdater
 from tests.unit.member.server.membership_harness import LOCAL_ID, SECOND_ID, THIRD_ID, make_member
 
 

@@ -9,23 +9,23 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import CorruptRecordError
-from kvorum.member.mvcc.store import Store
-from kvorum.member.mvcc.store_reader import BYTES_PER_STEP
-from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
-from kvorum.member.server.kv.request_parser import from_message
-from kvorum.member.server.kv.txn import DeferredResponse, execute_read_txn, execute_write_txn
-from kvorum.member.server.kv.validate import validate_request
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
-from tests.harness.lessor_helpers import list_lease_keys
-from tests.harness.store_steps import (
+from harness.lessor_helpers import list_lease_keys
+from harness.store_steps import (
     delete_range,
     list_records,
     run_steps,
 )
+from kvorum._common import errors
+from kvorum._common.types import LeaseID
+from kvorum._member.backend import CorruptRecordError
+from kvorum._member.mvcc.store import Store
+from kvorum._member.mvcc.store_reader import BYTES_PER_STEP
+from kvorum._member.server.kv.range_requests import KEYS_PER_STEP
+from kvorum._member.server.kv.request_parser import from_message
+from kvorum._member.server.kv.txn import DeferredResponse, execute_read_txn, execute_write_txn
+from kvorum._member.server.kv.validate import validate_request
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
 from tests.unit.member.server.caller_and_store_fixtures import StoreFixture, open_store_fixture
 from tests.unit.member.server.kv_model import (
     SAMPLE_KEYS,

@@ -8,14 +8,14 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvorum.common.types import MemberID
-from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.server.apply.v2request import apply_v2_request, is_v2_request
-from kvorum.member.server.consensus.request_codec import REQUEST_TAGS, encode_request
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.varint import encode_varint
-from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field
-from tests.harness.fake_backend import InMemoryBackend
+from harness.fake_backend import InMemoryBackend
+from kvorum._common.types import MemberID
+from kvorum._member.membership import ClusterMember, RaftCluster
+from kvorum._member.server.apply.v2request import apply_v2_request, is_v2_request
+from kvorum._member.server.consensus.request_codec import REQUEST_TAGS, encode_request
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb.varint import encode_varint
+from kvorum._wire.pb.wire_encoding import encode_delimited, encode_int64_field
 from tests.unit.member.server.applier_harness import encode_v2_request
 
 

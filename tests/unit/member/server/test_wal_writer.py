@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import failpoint
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.types import HardState
-from kvorum.member.server.disk import wal_writer
-from kvorum.member.server.disk.wal_writer import MAX_INLINE_BYTES
-from kvorum.member.wal.errors import WALError, WALWriteError
-from kvorum.member.wal.log import WriteSyncDurations
+from kvorum._common import failpoint
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.types import HardState
+from kvorum._member.server.disk import wal_writer
+from kvorum._member.server.disk.wal_writer import MAX_INLINE_BYTES
+from kvorum._member.wal.errors import WALError, WALWriteError
+from kvorum._member.wal.log import WriteSyncDurations
 from tests.unit.member.server.wal_writer_harness import WALWriterHarness, fake_fast_write_clock
 
 pytestmark = pytest.mark.interpreted_only  # these tests patch the clock

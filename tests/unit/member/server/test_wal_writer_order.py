@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.server.disk.wal_writer import MAX_INLINE_BYTES
-from kvorum.member.wal.log import WriteSyncDurations
-from tests.harness.random_seeds import parametrize_seeds
+from harness.random_seeds import parametrize_seeds
+from kvorum._member.server.disk.wal_writer import MAX_INLINE_BYTES
+from kvorum._member.wal.log import WriteSyncDurations
 from tests.unit.member.server.wal_writer_harness import WALWriterHarness, fake_fast_write_clock
 
 STEP_COUNT = 120

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.types import Entry, EntryType, HardState
-from kvorum.member.server.disk.wal_writer import WALWriter
-from kvorum.member.wal.encoder import WriteBatch
-from kvorum.member.wal.log import WAL, open_log
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.types import Entry, EntryType, HardState
+from kvorum._member.server.disk.wal_writer import WALWriter
+from kvorum._member.wal.encoder import WriteBatch
+from kvorum._member.wal.log import WAL, open_log
 
 
 def fake_fast_write_clock(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,11 +12,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.bolt.errors import BoltError
-from kvorum.bolt.layout import decode_meta, fnv1a
-from kvorum.bolt.reader import BoltFile
-from kvorum.member.snap.bolt_writer import write_bolt_file
-from tests.harness.random_seeds import parametrize_seeds
+from harness.random_seeds import parametrize_seeds
+from kvorum._member.snap.bolt_writer import write_bolt_file
+from kvorum._wire.bolt.errors import BoltError
+from kvorum._wire.bolt.layout import decode_meta, fnv1a
+from kvorum._wire.bolt.reader import BoltFile
 from tests.unit.member.snap.reference_bolt_parser import parse_bolt_file
 
 PAGE_SIZE = 4096

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.bolt.errors import BoltError
-from kvorum.member.backend import Backend, Bucket
-from kvorum.member.snap import bolt_convert
-from kvorum.member.snap.bolt_convert import convert_bolt_to_backend, remove_partial_database
-from kvorum.member.snap.bolt_writer import write_bolt_file
-from tests.harness.polling import HANG_SECONDS
+from harness.polling import HANG_SECONDS
+from kvorum._member.backend import Backend, Bucket
+from kvorum._member.snap import bolt_convert
+from kvorum._member.snap.bolt_convert import convert_bolt_to_backend, remove_partial_database
+from kvorum._member.snap.bolt_writer import write_bolt_file
+from kvorum._wire.bolt.errors import BoltError
 
 REVISION_RECORDS = [(i.to_bytes(8, "big") + b"_" + bytes(8), b"record %d" % i) for i in range(5000)]
 BUCKET_CONTENTS = {
@@ -92,8 +92,8 @@ def test_corrupt_page_aborts_conversion(tmp_path: Path, fraction: float) -> None
 _PAUSING_CONVERSION_SCRIPT = """
 import sys
 from pathlib import Path
-from kvorum.member.backend import bulk_load
-from kvorum.member.snap import bolt_convert
+from kvorum._member.backend import bulk_load
+from kvorum._member.snap import bolt_convert
 
 def wait(done, total):
     print(done, flush=True)

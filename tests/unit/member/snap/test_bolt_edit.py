@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.bolt.errors import BoltLockedError
-from kvorum.bolt.reader import BoltFile, CorruptKeyRange
-from kvorum.member.backend import Bucket
-from kvorum.member.snap import bolt_edit
-from kvorum.member.snap.bolt_edit import update_bolt_buckets
-from kvorum.member.snap.bolt_writer import write_bolt_file
+from kvorum._member.backend import Bucket
+from kvorum._member.snap import bolt_edit
+from kvorum._member.snap.bolt_edit import update_bolt_buckets
+from kvorum._member.snap.bolt_writer import write_bolt_file
+from kvorum._wire.bolt.errors import BoltLockedError
+from kvorum._wire.bolt.reader import BoltFile, CorruptKeyRange
 
 KEY_BUCKET_ITEMS = [(b"%06d" % i, b"v" * 100) for i in range(2000)]
 

@@ -13,12 +13,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.member.backend import Backend, Bucket, CorruptRecordError, ReadView, ViewClosedError
-from kvorum.member.backend.bucket import INDEX_OWNER_KEY
-from kvorum.member.backend.bulk_load import write_database
-from kvorum.member.snap import bolt_export
-from kvorum.member.snap.bolt_export import BoltExporter
-from kvorum.member.snap.bolt_writer import write_bolt_file
+from kvorum._member.backend import Backend, Bucket, CorruptRecordError, ReadView, ViewClosedError
+from kvorum._member.backend.bucket import INDEX_OWNER_KEY
+from kvorum._member.backend.bulk_load import write_database
+from kvorum._member.snap import bolt_export
+from kvorum._member.snap.bolt_export import BoltExporter
+from kvorum._member.snap.bolt_writer import write_bolt_file
 from tests.unit.member.snap.reference_bolt_parser import parse_bolt_file
 
 BucketContents = dict[Bucket, dict[bytes, bytes]]
@@ -139,8 +139,8 @@ def test_export_fails_if_view_is_closed(tmp_path: Path) -> None:
 _MEASURE_MEMORY_SCRIPT = """
 import sys
 from pathlib import Path
-from kvorum.member.backend import Backend
-from kvorum.member.snap.bolt_export import BoltExporter
+from kvorum._member.backend import Backend
+from kvorum._member.snap.bolt_export import BoltExporter
 
 def peak():
     lines = Path("/proc/self/status").read_text().splitlines()

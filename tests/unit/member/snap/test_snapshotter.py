@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.raft.types import ConfState, Snapshot, SnapshotMetadata
-from kvorum.member.snap.errors import CorruptSnapshotError, NoSnapshotError, SnapError
-from kvorum.member.snap.snapshotter import SnapshotFiles, read_snapshot
-from kvorum.pb import raftpb, snappb
+from kvorum._member.raft.types import ConfState, Snapshot, SnapshotMetadata
+from kvorum._member.snap.errors import CorruptSnapshotError, NoSnapshotError, SnapError
+from kvorum._member.snap.snapshotter import SnapshotFiles, read_snapshot
+from kvorum._wire.pb import raftpb, snappb
 
 
 def make_snapshot(index: int, term: int = 1, data: bytes = b"data") -> Snapshot:

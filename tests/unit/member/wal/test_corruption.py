@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.raft.types import Entry, EntryType, HardState
-from kvorum.member.wal.errors import CorruptLogError, CRCMismatchError
-from kvorum.member.wal.log import WAL, open_log
-from kvorum.member.wal.reader import INITIAL_SNAPSHOT, find_latest_snapshot, read_log
-from kvorum.member.wal.repair import repair_torn_tail
+from kvorum._member.raft.types import Entry, EntryType, HardState
+from kvorum._member.wal.errors import CorruptLogError, CRCMismatchError
+from kvorum._member.wal.log import WAL, open_log
+from kvorum._member.wal.reader import INITIAL_SNAPSHOT, find_latest_snapshot, read_log
+from kvorum._member.wal.repair import repair_torn_tail
 
 SEGMENT_BYTES = 20_000
 RANDOM_CASE_COUNT = 40

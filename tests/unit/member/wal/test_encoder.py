@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.member.raft.types import ConfState, Entry, EntryType, HardState
-from kvorum.member.wal.encoder import Encoder, WriteBatch
-from kvorum.member.wal.record import encode_frame
-from kvorum.member.wal.snapshot_record import SnapshotRecord
-from kvorum.pb import raftpb
+from kvorum._member.raft.types import ConfState, Entry, EntryType, HardState
+from kvorum._member.wal.encoder import Encoder, WriteBatch
+from kvorum._member.wal.record import encode_frame
+from kvorum._member.wal.snapshot_record import SnapshotRecord
+from kvorum._wire.pb import raftpb
 from tests.unit.member.wal import reference_wal_parser
 
 SaveCall = tuple[HardState | None, list[Entry]]

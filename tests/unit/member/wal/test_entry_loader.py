@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.errors import LogCompactedError
-from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import NO_LIMIT, Entry, HardState, MsgType
-from kvorum.member.wal.entry_loader import WALEntryLoader
-from kvorum.member.wal.log import WAL
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.errors import LogCompactedError
+from kvorum._member.raft.storage import MemoryStorage
+from kvorum._member.raft.types import NO_LIMIT, Entry, HardState, MsgType
+from kvorum._member.wal.entry_loader import WALEntryLoader
+from kvorum._member.wal.log import WAL
 from tests.unit.member.raft.rafttest.node_driver import make_network
 
 

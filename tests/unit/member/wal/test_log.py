@@ -10,11 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import failpoint
-from kvorum.member.raft.types import ConfState, Entry, EntryType, HardState
-from kvorum.member.wal import log as log_module
-from kvorum.member.wal.encoder import Encoder
-from kvorum.member.wal.errors import (
+from harness.polling import HANG_SECONDS
+from harness.wal_frames import read_wal_snapshot_records
+from kvorum._common import failpoint
+from kvorum._member.raft.types import ConfState, Entry, EntryType, HardState
+from kvorum._member.wal import log as log_module
+from kvorum._member.wal.encoder import Encoder
+from kvorum._member.wal.errors import (
     CorruptLogError,
     EntryGapError,
     MissingSegmentError,
@@ -24,13 +26,11 @@ from kvorum.member.wal.errors import (
     WALError,
     WALWriteError,
 )
-from kvorum.member.wal.log import MAX_BUFFERED_BYTES, WAL, open_log
-from kvorum.member.wal.reader import INITIAL_SNAPSHOT, ReadResult, find_latest_snapshot, read_log
-from kvorum.member.wal.record import RecordType, encode_frame
-from kvorum.member.wal.repair import repair_torn_tail
-from kvorum.member.wal.snapshot_record import SnapshotRecord
-from tests.harness.polling import HANG_SECONDS
-from tests.harness.wal_frames import read_wal_snapshot_records
+from kvorum._member.wal.log import MAX_BUFFERED_BYTES, WAL, open_log
+from kvorum._member.wal.reader import INITIAL_SNAPSHOT, ReadResult, find_latest_snapshot, read_log
+from kvorum._member.wal.record import RecordType, encode_frame
+from kvorum._member.wal.repair import repair_torn_tail
+from kvorum._member.wal.snapshot_record import SnapshotRecord
 from tests.unit.member.wal import reference_wal_parser
 
 SMALL_SEGMENT_BYTES = 4096
@@ -515,7 +515,7 @@ def test_new_wal_is_removed_if_directory_sync_fails(
     def raise_eio(path: Path) -> None:
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr("kvorum.member.wal.create.fsync_directory", raise_eio)
+    monkeypatch.setattr("kvorum._member.wal.create.fsync_directory", raise_eio)
     with pytest.raises(WALWriteError, match="cannot create the log"):
         WAL.create(directory, b"meta")
     assert list(directory.iterdir()) == []

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.raft.types import ConfState, Entry, EntryType, HardState
-from kvorum.member.wal.errors import WALError
-from kvorum.member.wal.log import WAL, open_log
-from kvorum.member.wal.reader import read_log
-from kvorum.member.wal.segment_names import wal_exists
-from kvorum.member.wal.snapshot_record import SnapshotRecord
+from kvorum._member.raft.types import ConfState, Entry, EntryType, HardState
+from kvorum._member.wal.errors import WALError
+from kvorum._member.wal.log import WAL, open_log
+from kvorum._member.wal.reader import read_log
+from kvorum._member.wal.segment_names import wal_exists
+from kvorum._member.wal.snapshot_record import SnapshotRecord
 from tests.unit.member.wal import reference_wal_parser
 from tests.unit.member.wal.power_loss_disk import PowerLossDisk, SimulatedPowerLoss
 

@@ -9,8 +9,8 @@ from google_crc32c import extend
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.member.wal.decoder import Decoder, open_segment_for_reading
-from kvorum.member.wal.record import (
+from kvorum._member.wal.decoder import Decoder, open_segment_for_reading
+from kvorum._member.wal.record import (
     RecordType,
     decode_length_word,
     encode_frame,
@@ -18,7 +18,7 @@ from kvorum.member.wal.record import (
     is_torn_write,
     parse_record,
 )
-from kvorum.pb import walpb
+from kvorum._wire.pb import walpb
 
 ETCD_METADATA = bytes.fromhex("08cab48bc0b99bb3f2fc0110bebef4faeda0fbd4d001")
 

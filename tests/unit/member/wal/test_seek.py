@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 import pytest
 
-from kvorum.member.raft.types import ConfState, Entry, EntryType, HardState
-from kvorum.member.wal.errors import CorruptLogError
-from kvorum.member.wal.log import WAL, open_log
-from kvorum.member.wal.reader import ReadResult
-from kvorum.member.wal.snapshot_record import SnapshotRecord
+from kvorum._member.raft.types import ConfState, Entry, EntryType, HardState
+from kvorum._member.wal.errors import CorruptLogError
+from kvorum._member.wal.log import WAL, open_log
+from kvorum._member.wal.reader import ReadResult
+from kvorum._member.wal.snapshot_record import SnapshotRecord
 
 SEGMENT_BYTES = 16 << 20
 CONF_STATE = ConfState((1,), (), (), (), False)

@@ -1,5 +1,5 @@
 """etcd's protobuf messages for key-value pairs and watch events."""
 
-from kvorum.pb.mvccpb import Event, KeyValue
+from kvorum._wire.pb.mvccpb import Event, KeyValue
 
 __all__ = ["Event", "KeyValue"]

@@ -1,3 +1,3 @@
 """etcd's requests and responses."""
 
-from kvorum.pb.etcdserverpb import *  # noqa: F403
+from kvorum._wire.pb.etcdserverpb import *  # noqa: F403

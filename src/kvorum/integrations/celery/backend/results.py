@@ -16,9 +16,9 @@ from celery.result import GroupResult
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
+from kvorum._common.per_process import PerProcess
 from kvorum._toolkit.last_reserve import choose_urgent_level
 from kvorum.client import Key, Unavailable
-from kvorum.common.per_process import PerProcess
 from kvorum.integrations.celery.backend.callbacks import Notifier, extend_then
 from kvorum.integrations.celery.backend.chords import DEFAULT_TTL, Chord
 from kvorum.integrations.celery.backend.storage import Storage

@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import count
 from typing import Any, Final
 
+from kvorum._common.stored_formats import describe_later
 from kvorum.client import Delete, Mirror, Put
-from kvorum.common.stored_formats import describe_later
 from kvorum.integrations.celery.beat.calendars import DAY_SECONDS, NEVER, Calendar, now_ms
 from kvorum.integrations.celery.beat.entries import decode_entry
 from kvorum.integrations.celery.beat.ownership import (

@@ -18,9 +18,9 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 from uuid import uuid4
 
+from kvorum._common.stored_formats import BEAT
 from kvorum._toolkit.lowlevel import parse_json
 from kvorum._toolkit.once import Fence
-from kvorum.common.stored_formats import BEAT
 
 PREFIX: Final = "beat/"
 DISABLED: Final = "disabled"

@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from celery import beat
 
+from kvorum._common.backoff import Backoff
 from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat
 from kvorum.client import Lock
-from kvorum.common.backoff import Backoff
 from kvorum.integrations.celery.beat.calendars import Calendar
 from kvorum.integrations.celery.beat.records import (
     PREFIX,

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from kvorum.member.api.method_table import METHODS, MethodSpec, StreamingKind
+from kvorum._member.api.method_table import METHODS, MethodSpec, StreamingKind
 
 REQUEST_TIMEOUT_SECONDS: Final = 20.0
 Headers = dict[str, str]

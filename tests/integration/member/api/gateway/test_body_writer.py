@@ -8,14 +8,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.common import scheduler as scheduler_module
-from kvorum.common.scheduler import FairScheduler
-from kvorum.http2.server import HttpRequest
-from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
-from kvorum.member.api.gateway.body_writer import MAX_BACKLOG_BYTES, ResponseBodyWriter
-from kvorum.member.api.gateway.responses import JsonLinesSink
-from kvorum.pb import etcdserverpb as pb
-from tests.harness.async_runner import async_test
+from harness.async_runner import async_test
+from kvorum._common import scheduler as scheduler_module
+from kvorum._common.scheduler import FairScheduler
+from kvorum._member.api.gateway.body_writer import MAX_BACKLOG_BYTES, ResponseBodyWriter
+from kvorum._member.api.gateway.responses import JsonLinesSink
+from kvorum._wire.http2.server import HttpRequest
+from kvorum._wire.http2.server.memory_budget import MemoryAccount, MemoryBudget
+from kvorum._wire.pb import etcdserverpb as pb
 
 
 class FakeResponseStream:

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from kvorum.config import parse_urls
+from harness.certificates import CertificateAuthority
+from harness.embedded_member import async_test, make_member_config
+from harness.free_ports import free_port
+from kvorum._member.config import parse_urls
 from kvorum.embed import Member
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.embedded_member import async_test, make_member_config
-from tests.harness.free_ports import free_port
 
 
 @pytest.mark.realtime

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.member_process import MemberFactory
-from tests.harness.polling import wait_for
-from tests.harness.process_cluster import start_members
+from harness.member_process import MemberFactory
+from harness.polling import wait_for
+from harness.process_cluster import start_members
 from tests.integration.member.api.gateway.differential_requests import (
     GatewayClient,
     GatewayRequest,

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.member.api.gateway import incremental_decode
-from kvorum.member.api.gateway.incremental_decode import (
+from kvorum._common import errors
+from kvorum._member.api.gateway import incremental_decode
+from kvorum._member.api.gateway.incremental_decode import (
     MAX_DEPTH,
     MAX_MESSAGES_PER_OP,
     MAX_SHORT_TEXT_CHARS,
@@ -18,8 +18,8 @@ from kvorum.member.api.gateway.incremental_decode import (
     JsonMessageDecoder,
     RequestLimits,
 )
-from kvorum.member.api.gateway.jsonpb import JsonError
-from kvorum.pb import etcdserverpb as pb
+from kvorum._member.api.gateway.jsonpb import JsonError
+from kvorum._wire.pb import etcdserverpb as pb
 from tests.integration.member.api.gateway.differential_requests import VALUES_BY_TYPE
 
 LIMITS = RequestLimits(message_bytes=10_000_000, json_bytes=80_000_000, txn_ops=10_000)

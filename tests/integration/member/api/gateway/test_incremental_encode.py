@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.api.gateway import incremental_encode
-from kvorum.member.api.gateway.incremental_encode import BYTES_PER_STEP, iter_json_chunks
-from kvorum.member.api.gateway.jsonpb import message_to_json
-from kvorum.member.api.gateway.websocket import encode_text_frames
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
-from kvorum.pb.wire_encoding import encode_delimited
+from kvorum._member.api.gateway import incremental_encode
+from kvorum._member.api.gateway.incremental_encode import BYTES_PER_STEP, iter_json_chunks
+from kvorum._member.api.gateway.jsonpb import message_to_json
+from kvorum._member.api.gateway.websocket import encode_text_frames
+from kvorum._wire.pb import etcdserverpb as pb
+from kvorum._wire.pb import mvccpb
+from kvorum._wire.pb.wire_encoding import encode_delimited
 from tests.integration.member.api.gateway.test_jsonpb import MESSAGE_TYPES, build_sample_message
 
 KVS = [mvccpb.KeyValue(key=b"%d" % n, value=b"v" * (n % 50), version=n) for n in range(5000)]

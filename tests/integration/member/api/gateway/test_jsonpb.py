@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 from google.protobuf.json_format import MessageToDict
 
-from kvorum.member.api.gateway.jsonpb import (
+from kvorum._member.api.gateway.jsonpb import (
     JsonError,
     fill_message,
     message_to_json,
     read_json_value,
 )
-from kvorum.member.api.method_table import METHODS
-from kvorum.pb import etcdserverpb as pb
+from kvorum._member.api.method_table import METHODS
+from kvorum._wire.pb import etcdserverpb as pb
 
 
 def parse_json_message(message_type: Any, text: str) -> Any:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.config import make_config, parse_urls
-from kvorum.http2.server import HttpRequest
-from kvorum.member.api.origin_checks import CookieOriginPolicy, SameOriginChecker
-from tests.harness.auth_enabled_member import run_member_with_auth
-from tests.harness.embedded_member import async_test, run_embedded_member
+from harness.auth_enabled_member import run_member_with_auth
+from harness.embedded_member import async_test, run_embedded_member
+from kvorum._member.api.origin_checks import CookieOriginPolicy, SameOriginChecker
+from kvorum._member.config import make_config, parse_urls
+from kvorum._wire.http2.server import HttpRequest
 from tests.integration.member.api.gateway.test_streams import (
     UPGRADE_HEADERS,
     WATCH_REQUEST,

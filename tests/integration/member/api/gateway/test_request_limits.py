@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.errors import Code
-from kvorum.embed import Member
-from kvorum.member.api.client_limits import build_connection_limits
-from tests.harness.embedded_member import (
+from harness.embedded_member import (
     async_test,
     make_member_config,
     run_embedded_member,
     wait_for_stream_end,
 )
-from tests.harness.grpc_client import PUT, WATCH_PATH
+from harness.grpc_client import PUT, WATCH_PATH
+from kvorum._common.errors import Code
+from kvorum._member.api.client_limits import build_connection_limits
+from kvorum.embed import Member
 from tests.integration.member.api.gateway.test_streams import (
     UPGRADE_HEADERS,
     read_frame,

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import scheduler as scheduler_module
-from kvorum.common.errors import Code
+from harness.async_runner import poll_until
+from harness.embedded_member import async_test, run_embedded_member
+from kvorum._common import scheduler as scheduler_module
+from kvorum._common.errors import Code
+from kvorum._member.api.gateway.request_stream import RequestStreamFeeder
+from kvorum._member.api.gateway.websocket import encode_close_frame
+from kvorum._wire.http2.server.inprocess_call import InProcessCall
 from kvorum.embed import Member
-from kvorum.http2.server.inprocess_call import InProcessCall
-from kvorum.member.api.gateway.request_stream import RequestStreamFeeder
-from kvorum.member.api.gateway.websocket import encode_close_frame
-from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import async_test, run_embedded_member
 from tests.integration.member.api.gateway.test_websocket_framing import TEXT, build_client_frame
 
 pytestmark = pytest.mark.realtime

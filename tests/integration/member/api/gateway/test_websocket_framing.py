@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from kvorum.member.api.gateway.websocket import (
+from kvorum._member.api.gateway.websocket import (
     WebSocketReader,
     compute_websocket_accept,
     encode_close_frame,

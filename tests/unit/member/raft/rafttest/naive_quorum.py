@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 
-from kvorum.common.types import MemberID
-from kvorum.member.raft.quorum import VoteResult
-from kvorum.member.raft.types import NO_LIMIT
+from kvorum._common.types import MemberID
+from kvorum._member.raft.quorum import VoteResult
+from kvorum._member.raft.types import NO_LIMIT
 
 
 def compute_committed_index(voters: AbstractSet[MemberID], acked: Mapping[MemberID, int]) -> int:

@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Any
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.codec import decode_entry_conf_change
-from kvorum.member.raft.config import Config
-from kvorum.member.raft.membership import make_conf_change_entry
-from kvorum.member.raft.message_validation import validate_message
-from kvorum.member.raft.rawnode import PendingStorageWrite, RawNode
-from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import (
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.codec import decode_entry_conf_change
+from kvorum._member.raft.config import Config
+from kvorum._member.raft.membership import make_conf_change_entry
+from kvorum._member.raft.message_validation import validate_message
+from kvorum._member.raft.rawnode import PendingStorageWrite, RawNode
+from kvorum._member.raft.storage import MemoryStorage
+from kvorum._member.raft.types import (
     AnyConfChange,
     ConfState,
     Entry,

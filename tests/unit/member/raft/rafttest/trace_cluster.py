@@ -13,14 +13,14 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
-from kvorum.common.types import MemberID
-from kvorum.member.raft.codec import decode_entry_conf_change
-from kvorum.member.raft.config import Config
-from kvorum.member.raft.errors import RaftError
-from kvorum.member.raft.rawnode import PendingStorageWrite, RawNode
-from kvorum.member.raft.step import step
-from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import (
+from kvorum._common.types import MemberID
+from kvorum._member.raft.codec import decode_entry_conf_change
+from kvorum._member.raft.config import Config
+from kvorum._member.raft.errors import RaftError
+from kvorum._member.raft.rawnode import PendingStorageWrite, RawNode
+from kvorum._member.raft.step import step
+from kvorum._member.raft.storage import MemoryStorage
+from kvorum._member.raft.types import (
     ConfState,
     Entry,
     EntryType,

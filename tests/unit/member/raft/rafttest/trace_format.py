@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from kvorum.common.types import MemberID
-from kvorum.member.raft.codec import decode_entry_conf_change
-from kvorum.member.raft.errors import DecodeError
-from kvorum.member.raft.progress import Progress
-from kvorum.member.raft.rawnode import PendingStorageWrite
-from kvorum.member.raft.types import (
+from kvorum._common.types import MemberID
+from kvorum._member.raft.codec import decode_entry_conf_change
+from kvorum._member.raft.errors import DecodeError
+from kvorum._member.raft.progress import Progress
+from kvorum._member.raft.rawnode import PendingStorageWrite
+from kvorum._member.raft.types import (
     EMPTY_HARD_STATE,
     NONE,
     ConfChangeSingle,

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.config import Config
-from kvorum.member.raft.errors import RaftError
-from kvorum.member.raft.membership import make_conf_change_entry
-from kvorum.member.raft.read_only import ReadOnlyOption
-from kvorum.member.raft.types import (
+from kvorum._common.types import Index, MemberID, Term
+from kvorum._member.raft.config import Config
+from kvorum._member.raft.errors import RaftError
+from kvorum._member.raft.membership import make_conf_change_entry
+from kvorum._member.raft.read_only import ReadOnlyOption
+from kvorum._member.raft.types import (
     NO_LIMIT,
     AnyConfChange,
     ConfChange,

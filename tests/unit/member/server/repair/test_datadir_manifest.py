@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvorum.member.server.repair.datadir_manifest import (
+from kvorum._member.server.repair.datadir_manifest import (
     DataDirManifest,
     ManifestData,
 )

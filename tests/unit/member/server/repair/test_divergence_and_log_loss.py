@@ -11,26 +11,26 @@ from typing import Any
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Revision, Term
-from kvorum.http2.server.http_messages import HttpRequest
-from kvorum.member.backend import Backend
-from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.peer.handshake import ClusterLineageID
-from kvorum.member.peer.http_client import HttpClientResponse
-from kvorum.member.raft.config import Config
-from kvorum.member.raft.core import Raft
-from kvorum.member.raft.rawnode import RawNode
-from kvorum.member.raft.step import step
-from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import Entry, HardState, Message, MsgType
-from kvorum.member.server.errors import BadDataDirectoryError, LogLossError
-from kvorum.member.server.repair.compare import peer_comparison
-from kvorum.member.server.repair.compare.checkpoints import CheckpointTracker
-from kvorum.member.server.repair.compare.digest import TableDigest
-from kvorum.member.server.repair.compare.majority_vote import ComparisonOutcome
-from kvorum.member.server.repair.datadir_manifest import ManifestData
-from kvorum.member.server.repair.log_loss import AckTracker, LogLossDetector
-from tests.harness.fake_backend import InMemoryBackend
+from harness.fake_backend import InMemoryBackend
+from kvorum._common.types import Index, MemberID, Revision, Term
+from kvorum._member.backend import Backend
+from kvorum._member.membership import ClusterMember, RaftCluster
+from kvorum._member.peer.handshake import ClusterLineageID
+from kvorum._member.peer.http_client import HttpClientResponse
+from kvorum._member.raft.config import Config
+from kvorum._member.raft.core import Raft
+from kvorum._member.raft.rawnode import RawNode
+from kvorum._member.raft.step import step
+from kvorum._member.raft.storage import MemoryStorage
+from kvorum._member.raft.types import Entry, HardState, Message, MsgType
+from kvorum._member.server.errors import BadDataDirectoryError, LogLossError
+from kvorum._member.server.repair.compare import peer_comparison
+from kvorum._member.server.repair.compare.checkpoints import CheckpointTracker
+from kvorum._member.server.repair.compare.digest import TableDigest
+from kvorum._member.server.repair.compare.majority_vote import ComparisonOutcome
+from kvorum._member.server.repair.datadir_manifest import ManifestData
+from kvorum._member.server.repair.log_loss import AckTracker, LogLossDetector
+from kvorum._wire.http2.server.http_messages import HttpRequest
 
 # Compiled classes check argument types at run time, and would reject the fake network.
 pytestmark = pytest.mark.interpreted_only

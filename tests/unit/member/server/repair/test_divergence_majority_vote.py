@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvorum.common.types import MemberID
-from kvorum.member.server.repair.compare.majority_vote import (
+from kvorum._common.types import MemberID
+from kvorum._member.server.repair.compare.majority_vote import (
     ComparisonOutcome,
     compare_with_majority,
 )

@@ -7,11 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common import errors
-from kvorum.member.backend import CorruptDatabaseError
-from kvorum.member.server.errors import DivergedDatabaseError, LogLossError, UnverifiedDatabaseError
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest
-from kvorum.member.server.repair.health import (
+from kvorum._common import errors
+from kvorum._member.backend import CorruptDatabaseError
+from kvorum._member.server.errors import (
+    DivergedDatabaseError,
+    LogLossError,
+    UnverifiedDatabaseError,
+)
+from kvorum._member.server.repair.datadir_manifest import DataDirManifest
+from kvorum._member.server.repair.health import (
     DataHealth,
     HealthEvent,
     HealthState,

@@ -1,0 +1,3 @@
+from kvorum._wire.pb import load_proto_symbols
+
+globals().update(load_proto_symbols("membershippb"))

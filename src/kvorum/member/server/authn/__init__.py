@@ -1,2 +1,0 @@
-"""Identifies the users who make requests, by tokens, certificates and passwords. What a user may do
-is decided in `kvorum.member.auth` and `kv.permissions`."""

@@ -1,3 +1,0 @@
-from kvorum.pb import load_proto_symbols
-
-globals().update(load_proto_symbols("insightpb"))

@@ -1,0 +1,1 @@
+"""Programs that run other projects' tests, or their software, against Kvorum."""
