@@ -10,7 +10,8 @@ All of this runs in the member's sidecar process, so that it never delays a clie
 store from the member's files, and the server reports the rest every second
 (`kvorum._member.ipc.sidecar_messages`).
 
-Start with `service.py`. `handlers/base.py` lists the handler for each method.
+Start with `service.py`, which receives the reports and the requests. `handlers/registry.py` lists
+the handler for each method. Handlers do not know the service, only the statistics in `state.py`.
 
 Work that no client has requested shares one `cpu_budget`. Reports are always processed, and the
 space statistics get the rest. If those fall behind, they catch up from a sample, and are marked as

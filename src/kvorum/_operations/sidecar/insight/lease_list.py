@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvorum._common.reserved_names import JOIN_USER_PREFIX, is_reserved_key
 from kvorum._member.backend import Bucket
 from kvorum._member.ipc import to_server
 from kvorum._member.lease.record_codec import decode_record
 from kvorum._member.mvcc.store_reader import StoreReader
+from kvorum._operations.sidecar.insight.state import InsightState
 from kvorum._wire.pb import insightpb as pb
-
-if TYPE_CHECKING:
-    from kvorum._operations.sidecar.insight.service import InsightService
 
 MAX_KEY_BYTES: Final = 1024
 """A longer first key is truncated."""
@@ -27,7 +25,7 @@ def read_leases(store: StoreReader) -> list[pb.HeldLease]:
     return [pb.HeldLease(id=id, granted=granted) for id, granted, _ in records]
 
 
-async def add_own_times(insight: InsightService, leases: list[pb.HeldLease]) -> None:
+async def add_own_times(insight: InsightState, leases: list[pb.HeldLease]) -> None:
     """Add what this member knows. Clients renew leases after a third of their TTL."""
     for start in range(0, len(leases), LEASE_BATCH_SIZE):
         batch = leases[start : start + LEASE_BATCH_SIZE]
@@ -53,7 +51,7 @@ def list_keys(store: StoreReader, lease: pb.HeldLease) -> list[bytes]:
     return list(chain.from_iterable(store.index.iter_lease_keys(lease.id)))
 
 
-def add_details(insight: InsightService, lease: pb.HeldLease, keys: list[bytes]) -> None:
+def add_details(insight: InsightState, lease: pb.HeldLease, keys: list[bytes]) -> None:
     lease.keys, lease.first_key = len(keys), min(keys, default=b"")[:MAX_KEY_BYTES]
     if (user := insight.lease_owners.users.get(lease.id)) is not None:
         lease.user = user

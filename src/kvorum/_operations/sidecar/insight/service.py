@@ -4,70 +4,38 @@ from __future__ import annotations
 
 import asyncio
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError, Message
 
 from kvorum._common.supervision import log_failure
-from kvorum._member.config.disk_and_cert_status import DiskAndCertStatus
-from kvorum._member.ipc.author_log import read_author_log
 from kvorum._member.ipc.sidecar_messages import ServerActivityReport
 from kvorum._member.ipc.to_sidecar import HttpResponseTuple
 from kvorum._operations.sidecar.insight.cached_result import CachedResult
-from kvorum._operations.sidecar.insight.cpu_budget import CpuBudget
-from kvorum._operations.sidecar.insight.event_log import ClusterEventLog
 from kvorum._operations.sidecar.insight.field_visibility import AccessLevel, redact_message
-from kvorum._operations.sidecar.insight.health_tracker import HealthTracker
-from kvorum._operations.sidecar.insight.lease_owners import LeaseOwnerTracker
-from kvorum._operations.sidecar.insight.peer_client import PeerClient
-from kvorum._operations.sidecar.insight.revision_authors import RevisionAuthorTracker
 from kvorum._operations.sidecar.insight.sidecar_context import SidecarContext
 from kvorum._operations.sidecar.insight.slow_disk_detector import SlowDiskDetector
-from kvorum._operations.sidecar.insight.space_scheduler import SpaceScheduler
-from kvorum._operations.sidecar.insight.space_tracker import (
-    MIN_GROWTH_WINDOW_SECONDS,
-    SpaceUsageTracker,
-)
-from kvorum._operations.sidecar.insight.traffic_recorder import TrafficRecorder
+from kvorum._operations.sidecar.insight.space_tracker import MIN_GROWTH_WINDOW_SECONDS
+from kvorum._operations.sidecar.insight.state import InsightState
 
 if TYPE_CHECKING:
-    from kvorum._operations.sidecar.insight.handlers.backups import BackupProvider
     from kvorum._operations.sidecar.insight.handlers.base import InsightHandler
-    from kvorum._operations.sidecar.insight.handlers.queues import QueuesHandler
 
 
-class InsightService:
+class InsightService(InsightState):
     """Implements the methods of the Insight service."""
 
     def __init__(self, context: SidecarContext, last_logged_sequence: int = 0) -> None:
-        self.context = context
-        self.traffic = TrafficRecorder()
-        self.authors = RevisionAuthorTracker()
-        for record in read_author_log(context.config.member_dir):
-            self.authors.observe(record)
-        self.lease_owners = LeaseOwnerTracker()
-        self.peers = PeerClient(context)
-        self.health = HealthTracker(context)
-        self.events = ClusterEventLog(context, last_logged_sequence)
-        self.sizes = SpaceUsageTracker(context.files, context.unix_time)
-        self.budget = CpuBudget()
-        self.space_scheduler = SpaceScheduler(self.sizes, self.budget)
-        self.disk = DiskAndCertStatus(context.config)
-        self.backups: BackupProvider | None = None
-        """The component that takes this member's backups, if enabled."""
+        super().__init__(context, last_logged_sequence)
         self._slow_disk_detector = SlowDiskDetector(context, self.health.fsync_latency, self.events)
         self._public_responses: dict[tuple[str, bool], CachedResult[Message]] = {}
         self._requests_in_flight = 0
 
     @cached_property
     def _handlers(self) -> dict[str, InsightHandler]:
-        from kvorum._operations.sidecar.insight.handlers.registry import HANDLER_TYPES
+        from kvorum._operations.sidecar.insight.handlers.registry import create_handlers
 
-        return {handler.method: handler(self) for handler in HANDLER_TYPES}
-
-    @property
-    def queues(self) -> QueuesHandler:
-        return cast("QueuesHandler", self._handlers["Queues"])
+        return create_handlers(self)
 
     def observe(self, report: ServerActivityReport) -> None:
         """Record what the server reports."""
@@ -105,7 +73,6 @@ class InsightService:
             self.context.files.release_if_unused()
 
     async def query(self, method: str, request: Message) -> Any:
-        """Return the complete response, without its header. Raises EtcdError."""
         return await self._handlers[method].handle(request)
 
     async def handle_client_request(self, method: str, data: bytes, is_root: bool) -> bytes:

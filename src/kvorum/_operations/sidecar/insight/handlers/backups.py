@@ -5,25 +5,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import chain
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 from kvorum._common.types import MemberID
-from kvorum._member.ipc.sidecar_messages import ServerStatus
 from kvorum._operations.sidecar.insight.handlers.base import FanOutHandler
 from kvorum._wire.pb import insightpb as pb
-
-
-class BackupProvider(Protocol):
-    """The component that takes this member's backups."""
-
-    def build_report(self, status: ServerStatus) -> pb.BackupReport:
-        """Return the state of the backups."""
-
-    def trigger(self, action: int) -> None:
-        """Take or test a backup immediately, if this member currently takes the backups."""
-
-    async def list_archive(self) -> pb.BackupsResponse:
-        """Return the archive's contents, the newest first, or why it cannot be listed."""
 
 
 class BackupsHandler(FanOutHandler):

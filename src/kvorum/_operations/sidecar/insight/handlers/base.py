@@ -6,15 +6,13 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Sequence
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final, TypeVar
 
 from google.protobuf.message import Message
 
 from kvorum._operations.sidecar.insight.field_visibility import AccessLevel, redact_message
 from kvorum._operations.sidecar.insight.peer_client import PeerResult
-
-if TYPE_CHECKING:
-    from kvorum._operations.sidecar.insight.service import InsightService
+from kvorum._operations.sidecar.insight.state import InsightState
 
 T = TypeVar("T")
 CooperativeTask = Generator[None, None, T]
@@ -56,7 +54,7 @@ class InsightHandler(ABC):
     access_level: ClassVar[AccessLevel] = AccessLevel.USERS
     """What users other than root may see, if they may call the method."""
 
-    def __init__(self, insight: InsightService) -> None:
+    def __init__(self, insight: InsightState) -> None:
         self.insight = insight
         self.context = insight.context
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -13,6 +13,7 @@ from kvorum._common.supervision import BackgroundTasks, keep_running
 from kvorum._operations.sidecar.insight.cached_result import CachedResult
 from kvorum._operations.sidecar.insight.field_visibility import AccessLevel, redact_message
 from kvorum._operations.sidecar.insight.handlers.base import InsightHandler
+from kvorum._operations.sidecar.insight.handlers.queues import QueuesHandler
 from kvorum._operations.sidecar.insight.readable_keys import ReadableKeys
 from kvorum._operations.sidecar.insight.rules.cluster_state import ClusterState, WriteAvailability
 from kvorum._operations.sidecar.insight.rules.resolution import is_about_removed_member, is_resolved
@@ -24,11 +25,8 @@ from kvorum._operations.sidecar.insight.rules.rule_engine import (
     get_finding_key,
     make_resolved_finding,
 )
+from kvorum._operations.sidecar.insight.state import InsightState
 from kvorum._wire.pb import insightpb as pb
-
-if TYPE_CHECKING:
-    from kvorum._operations.sidecar.insight.service import InsightService
-
 
 MAX_DIAGNOSIS_GAP_MS: Final = 15_000
 """Milliseconds. If the last diagnosis is at most this old, new problems have started since then."""
@@ -58,8 +56,9 @@ class DiagnoseHandler(InsightHandler):
     method = "Diagnose"
     request_type = pb.DiagnoseRequest
 
-    def __init__(self, insight: InsightService) -> None:
+    def __init__(self, insight: InsightState, queues: QueuesHandler) -> None:
         super().__init__(insight)
+        self._queues = queues
         self._cached_state = CachedResult(self.context.loop, self._collect_current_state)
         self._cached_diagnosis = CachedResult(self.context.loop, self._diagnose)
         self._cache_key: tuple[object, ...] = ()
@@ -100,7 +99,7 @@ class DiagnoseHandler(InsightHandler):
         may_read = not readable.is_limited or bool(request.readable.spans)
         # No worker can run without a majority, and then the diagnosis must not wait.
         if may_read and cluster.write_availability is WriteAvailability.AVAILABLE:
-            add_queue_findings(response, await self.insight.queues.check(readable))
+            add_queue_findings(response, await self._queues.check(readable))
         if not request.evidence:
             response.ClearField("evidence")
         return response

@@ -26,11 +26,11 @@ from kvorum._operations.sidecar.insight.handlers.base import (
 )
 from kvorum._operations.sidecar.insight.handlers.revision_authors import fill_in_revision_authors
 from kvorum._operations.sidecar.insight.readable_keys import ReadableKeys
+from kvorum._operations.sidecar.insight.state import InsightState
 from kvorum._wire.pb import insightpb as pb
 
 if TYPE_CHECKING:
     from kvorum._operations.sidecar.insight.lock_survey import Locks, LockSurveyor
-    from kvorum._operations.sidecar.insight.service import InsightService
 
 MAX_LISTED_CLIENTS: Final = 2000
 """How many holders the locks of a response list together, and how many waiters."""
@@ -52,7 +52,7 @@ class LeasesAndLocksHandler(InsightHandler):
     allows_peer_requests = True
     access_level = AccessLevel.READERS
 
-    def __init__(self, insight: InsightService) -> None:
+    def __init__(self, insight: InsightState) -> None:
         super().__init__(insight)
         self._count = BudgetedResult(self.context.loop, self._take_count)
 

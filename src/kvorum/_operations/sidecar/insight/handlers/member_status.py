@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections.abc import Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvorum._common.futures import shield
 from kvorum._common.gocompat.json import parse_json
@@ -36,15 +36,12 @@ from kvorum._operations.sidecar.insight.rules.cluster_state import (
 )
 from kvorum._operations.sidecar.insight.rules.remediation import mark_never_started
 from kvorum._operations.sidecar.insight.rules.report_sanitizer import sanitize_member_report
+from kvorum._operations.sidecar.insight.state import InsightState
 from kvorum._operations.sidecar.insight.traffic_history import estimate_latency_quantile
 from kvorum._wire.pb import insightpb as pb
 from kvorum.compiled_modules import is_build_missing
 from kvorum.server_install_check import is_server_from_wheel
 from kvorum.version import ETCD_VERSION, VERSION
-
-if TYPE_CHECKING:
-    from kvorum._operations.sidecar.insight.service import InsightService
-
 
 RELEASE: Final = f"kvorum {VERSION}"
 # Checked once, because a later installation does not change what this member runs.
@@ -64,7 +61,7 @@ class MemberStatusHandler(InsightHandler):
     request_type = pb.MembersRequest
     allows_peer_requests = True
 
-    def __init__(self, insight: InsightService) -> None:
+    def __init__(self, insight: InsightState) -> None:
         super().__init__(insight)
         self._probes: dict[MemberID, asyncio.Task[PeerResult]] = {}
 

@@ -21,13 +21,13 @@ from kvorum._operations.sidecar.insight.handlers.base import (
 )
 from kvorum._operations.sidecar.insight.handlers.revision_authors import fill_in_revision_authors
 from kvorum._operations.sidecar.insight.readable_keys import ReadableKeys
+from kvorum._operations.sidecar.insight.state import InsightState
 from kvorum._operations.sidecar.insight.store_keys import MemberStoreKeys
 from kvorum._operations.sidecar.insight.unserved_queues import UnservedQueues
 from kvorum._wire.pb import insightpb as pb
 
 if TYPE_CHECKING:
     from kvorum._operations.sidecar.insight.queue_finder import QueueFinder
-    from kvorum._operations.sidecar.insight.service import InsightService
     from kvorum._toolkit.survey.queue_reports import QueueReport, Survey
 
 MAX_QUEUE_ROWS: Final = 10_000
@@ -55,7 +55,7 @@ class QueuesHandler(InsightHandler):
     request_type = pb.QueuesRequest
     access_level = AccessLevel.READERS
 
-    def __init__(self, insight: InsightService) -> None:
+    def __init__(self, insight: InsightState) -> None:
         super().__init__(insight)
         self._count = BudgetedResult(self.context.loop, self._take_count)
         self._unserved = UnservedQueues(insight.authors)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from kvorum._operations.sidecar.insight.handlers.backups import BackupsHandler
 from kvorum._operations.sidecar.insight.handlers.base import InsightHandler
 from kvorum._operations.sidecar.insight.handlers.diagnose import DiagnoseHandler
@@ -21,20 +19,26 @@ from kvorum._operations.sidecar.insight.handlers.queues import QueuesHandler
 from kvorum._operations.sidecar.insight.handlers.revision_authors import RevisionAuthorsHandler
 from kvorum._operations.sidecar.insight.handlers.space_usage import SpaceUsageHandler
 from kvorum._operations.sidecar.insight.handlers.traffic import TrafficHandler
+from kvorum._operations.sidecar.insight.state import InsightState
 
-HANDLER_TYPES: Final[tuple[type[InsightHandler], ...]] = (
-    MemberStatusHandler,
-    DiagnoseHandler,
-    ClusterEventsHandler,
-    TrafficHandler,
-    SpaceUsageHandler,
-    KeyTreeHandler,
-    KeyHistoryHandler,
-    RevisionAuthorsHandler,
-    LeasesAndLocksHandler,
-    QueuesHandler,
-    QueueItemsHandler,
-    PrefixPermissionsHandler,
-    UserLastSeenHandler,
-    BackupsHandler,
-)
+
+def create_handlers(insight: InsightState) -> dict[str, InsightHandler]:
+    """Return the handler of each method, by the method's name."""
+    queues = QueuesHandler(insight)
+    handlers = (
+        MemberStatusHandler(insight),
+        DiagnoseHandler(insight, queues),
+        ClusterEventsHandler(insight),
+        TrafficHandler(insight),
+        SpaceUsageHandler(insight),
+        KeyTreeHandler(insight),
+        KeyHistoryHandler(insight),
+        RevisionAuthorsHandler(insight),
+        LeasesAndLocksHandler(insight),
+        queues,
+        QueueItemsHandler(insight),
+        PrefixPermissionsHandler(insight),
+        UserLastSeenHandler(insight),
+        BackupsHandler(insight),
+    )
+    return {handler.method: handler for handler in handlers}

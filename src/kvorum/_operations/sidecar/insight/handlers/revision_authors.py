@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvorum._common import errors
 from kvorum._operations.sidecar.insight.handlers.base import FanOutHandler
+from kvorum._operations.sidecar.insight.state import InsightState
 from kvorum._wire.pb import insightpb as pb
-
-if TYPE_CHECKING:
-    from kvorum._operations.sidecar.insight.service import InsightService
-
 
 MAX_REVISIONS: Final = 1000
 """Maximum number of revisions in a request."""
@@ -73,7 +70,7 @@ def _merge_author_reports(reports: Sequence[pb.Writer]) -> pb.Writer:
     return writer
 
 
-async def fill_in_revision_authors(insight: InsightService, writers: Sequence[pb.Writer]) -> None:
+async def fill_in_revision_authors(insight: InsightState, writers: Sequence[pb.Writer]) -> None:
     """Complete messages that have only a revision."""
     revisions = sorted({writer.revision for writer in writers})
     resolved: dict[int, pb.Writer] = {}

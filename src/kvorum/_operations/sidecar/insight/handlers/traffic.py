@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from heapq import nlargest
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvorum._member.ipc.key_truncation import Prefix, truncate_key, truncate_label
 from kvorum._operations.sidecar.insight.handlers.base import FanOutHandler
@@ -17,6 +17,7 @@ from kvorum._operations.sidecar.insight.key_prefix_totals import (
     sum_under_prefixes,
 )
 from kvorum._operations.sidecar.insight.open_watch_counter import OpenWatchCounter
+from kvorum._operations.sidecar.insight.state import InsightState
 from kvorum._operations.sidecar.insight.traffic_history import (
     INTERVAL_SECONDS,
     SECONDS_PER_MINUTE,
@@ -36,10 +37,6 @@ from kvorum._operations.sidecar.insight.traffic_series import (
     sum_member_series,
 )
 from kvorum._wire.pb import insightpb as pb
-
-if TYPE_CHECKING:
-    from kvorum._operations.sidecar.insight.service import InsightService
-
 
 DEFAULT_ROWS: Final = 10
 MAX_ROWS: Final = 100
@@ -73,7 +70,7 @@ class TrafficHandler(FanOutHandler):
     method = "Traffic"
     request_type = pb.TrafficRequest
 
-    def __init__(self, insight: InsightService) -> None:
+    def __init__(self, insight: InsightState) -> None:
         super().__init__(insight)
         self._watches = OpenWatchCounter(self.context)
 
