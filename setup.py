@@ -81,7 +81,7 @@ COMPILED_MODULES = {
     ),
     "_member/mvcc/watch": (
         "event_batch hub interval_tree large_revision postponed_watchers progress_scheduler"
-        " response_encoding stream types unsynced_watchers watcher_group"
+        " response_encoding stream types unsynced_watchers watcher watcher_group"
     ),
     "_member/peer": (
         "frame_decoder http_connection message_codec msgapp_codec peers rafthttp stream_reader"

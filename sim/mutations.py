@@ -29,7 +29,7 @@ from kvorum._member.mvcc.store import WriteTxn
 from kvorum._member.mvcc.store_reader import StoreSnapshot
 from kvorum._member.mvcc.watch.hub import WatchHub
 from kvorum._member.mvcc.watch.stream import WatchStream
-from kvorum._member.mvcc.watch.types import WatcherSyncState
+from kvorum._member.mvcc.watch.watcher import WatcherSyncState
 from kvorum._member.peer.peer_status import PeerStatus
 from kvorum._member.raft import (
     confchange,

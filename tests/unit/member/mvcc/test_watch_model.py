@@ -19,7 +19,7 @@ from harness.cold_files import end_steps_at_random
 from harness.random_seeds import parametrize_seeds
 from kvorum._member.mvcc.revision import main_revision
 from kvorum._member.mvcc.watch.hub import KeyChange, WatchLimits
-from kvorum._member.mvcc.watch.types import WatcherSyncState
+from kvorum._member.mvcc.watch.watcher import WatcherSyncState
 from kvorum._wire.pb import etcdserverpb as pb
 from kvorum._wire.pb import mvccpb
 from tests.unit.member.mvcc.watch_harness import (

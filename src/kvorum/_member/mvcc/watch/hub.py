@@ -38,8 +38,6 @@ from kvorum._member.mvcc.watch.types import (
     FRAGMENT,
     HeaderEncoder,
     WatchAuthorizer,
-    Watcher,
-    WatcherSyncState,
     WatchID,
     WatchLimits,
     WatchSink,
@@ -51,6 +49,7 @@ from kvorum._member.mvcc.watch.unsynced_watchers import (
     measure_in_slices,
     read_history_slice,
 )
+from kvorum._member.mvcc.watch.watcher import BaseWatchStream, Watcher, WatcherSyncState
 from kvorum._member.mvcc.watch.watcher_group import (
     IdenticalWatcherBucket,
     WatchedRange,
@@ -130,7 +129,7 @@ class WatchHub:
         self.postponed = PostponedWatchers(self._store)
         self._large: LargeRevision | None = None
         self._slow_revs: set[int] = set()  # see `EventBatch`; each will be a `LargeRevision`
-        self._ready: deque[WatchStream] = deque()
+        self._ready: deque[BaseWatchStream] = deque()
         self._closing: deque[WatchStream] = deque()
         self._progress = ProgressScheduler(self.limits.progress_interval, self._rng)
 
@@ -443,7 +442,7 @@ class WatchHub:
 
     # Catching up
 
-    def resume_stream(self, stream: WatchStream) -> None:
+    def resume_stream(self, stream: BaseWatchStream) -> None:
         """Let the blocked watchers of a stream continue, because its sink is writable again."""
         if not stream.ready:
             stream.ready = True

@@ -9,7 +9,8 @@ from kvorum._common.step_timer import StepTimer
 from kvorum._common.types import Revision
 from kvorum._member.mvcc.store_reader import KeyChange
 from kvorum._member.mvcc.watch.event_batch import EncodedWatchResponse
-from kvorum._member.mvcc.watch.types import Watcher, WatchLimits
+from kvorum._member.mvcc.watch.types import WatchLimits
+from kvorum._member.mvcc.watch.watcher import Watcher
 from kvorum._member.mvcc.watch.watcher_group import IdenticalWatcherBucket
 
 _JOINED_BYTES: Final = 64 << 10

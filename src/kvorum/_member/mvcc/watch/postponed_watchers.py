@@ -8,8 +8,9 @@ clients to read them. The watch of a slower client ends as compacted.
 from __future__ import annotations
 
 from kvorum._common.types import Revision
-from kvorum._member.mvcc.watch.types import Watcher, WatchStore
+from kvorum._member.mvcc.watch.types import WatchStore
 from kvorum._member.mvcc.watch.unsynced_watchers import UnsyncedWatchers
+from kvorum._member.mvcc.watch.watcher import Watcher
 
 
 class PostponedWatchers:

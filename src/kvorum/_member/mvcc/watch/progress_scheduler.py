@@ -6,7 +6,7 @@ import random
 from collections import OrderedDict
 from typing import Final
 
-from kvorum._member.mvcc.watch.types import Watcher
+from kvorum._member.mvcc.watch.watcher import Watcher
 
 QUEUE_COUNT: Final = 16
 """The number of different intervals between notifications."""

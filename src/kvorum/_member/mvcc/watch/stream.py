@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from kvorum._common import errors, failpoint
+from kvorum._common import errors
 from kvorum._member.mvcc.watch.response_encoding import (
     CREATED_FIELD,
     encode_cancel_body,
@@ -20,11 +19,10 @@ from kvorum._member.mvcc.watch.types import (
     OPEN_END,
     PREV_KV,
     WatchAuthorizer,
-    Watcher,
-    WatcherSyncState,
     WatchID,
     WatchSink,
 )
+from kvorum._member.mvcc.watch.watcher import BaseWatchStream, Watcher, WatcherSyncState
 from kvorum._wire.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
@@ -39,35 +37,23 @@ _FILTER_FLAGS: dict[int, int] = {
 }
 
 
-class WatchStream:
+class WatchStream(BaseWatchStream):
     """The watches of one Watch call.
 
     The owner passes in the requests, calls `on_writable` when the sink accepts messages again, and
-    calls `close` when the call ends for any reason.
-
-    ``blocked`` contains the watchers that wait for the sink, starting with the one that has waited
-    longest. ``synced`` and ``compacted`` count the watchers in these states. ``ready`` means that
-    the stream is in the hub's queue, so that its blocked watchers will continue. The owner may
-    set ``on_auth_changed``, which receives this stream after a change to users or roles.
+    calls `close` when the call ends for any reason. It may set ``on_auth_changed``, which receives
+    this stream after a change to users or roles.
     """
 
     def __init__(self, hub: WatchHub, sink: WatchSink, authorize: WatchAuthorizer | None) -> None:
+        super().__init__(sink)
         self._hub = hub
         self._authorize = authorize
         self._next_id = WatchID(0)
         self._progress_pending = False
-        self._failpoint_delay: failpoint.FailpointDelay | None = None
         self.on_auth_changed: Callable[[WatchStream], None] | None = None
         self.sink = sink
-        self.send = sink.send  # looked up once, which saves a method object per watch
-        self.writable = sink.writable
         self._abort_sink = sink.abort
-        self.watchers: dict[WatchID, Watcher] = {}
-        self.blocked: OrderedDict[Watcher, None] = OrderedDict()
-        self.synced = 0
-        self.compacted = 0
-        self.ready = False
-        self.is_full_of_postponed_events = False
         self.closed = False
 
     def handle(self, request: pb.WatchRequest) -> None:
@@ -171,7 +157,6 @@ class WatchStream:
             self.send(self._hub.encode_progress_header() + encode_watch_id(NO_WATCH))
 
     def on_writable(self) -> None:
-        """Continue with everything that was waiting for the sink, which accepts messages again."""
         self.is_full_of_postponed_events = False
         if self._progress_pending:
             # `request_progress` sets this again if the sink is full by then.
@@ -179,20 +164,6 @@ class WatchStream:
             self.request_progress()
         if self.blocked:
             self._hub.resume_stream(self)
-
-    def should_delay_for_failpoint(self) -> bool:
-        """Whether a failpoint delays the next response with events.
-
-        The watch then waits, as if the client was not reading.
-        """
-        if self._failpoint_delay is None:
-            self._failpoint_delay = failpoint.FailpointDelay()
-        return self._failpoint_delay.should_wait(self.on_writable, "beforeSendWatchResponse")
-
-    @property
-    def is_delayed_by_failpoint(self) -> bool:
-        """Whether a failpoint is currently delaying responses."""
-        return self._failpoint_delay is not None and self._failpoint_delay.is_waiting
 
     def close(self) -> None:
         """Remove all watches, and stop sending."""

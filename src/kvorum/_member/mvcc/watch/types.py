@@ -1,21 +1,16 @@
 """The types that all modules in this package share.
 
-They include limits, watchers, and the interfaces of the store and the transport. A change is a
+They include limits, flags, and the interfaces of the store and the transport. A change is a
 `store_reader.KeyChange`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from enum import Enum
-from typing import TYPE_CHECKING, Final, NamedTuple, NewType, Protocol, TypeAlias
+from typing import Final, NamedTuple, NewType, Protocol, TypeAlias
 
 from kvorum._common.types import Revision, RevKey
 from kvorum._member.mvcc.store_reader import KeyChange
-
-if TYPE_CHECKING:
-    from kvorum._member.mvcc.watch.stream import WatchStream
-    from kvorum._member.mvcc.watch.watcher_group import IdenticalWatcherBucket
 
 WatchID = NewType("WatchID", int)
 """The ID of a watch on its stream, a signed 64-bit number. In a request, 0 asks for a new ID."""
@@ -41,9 +36,6 @@ FRAGMENT: Final = 8
 
 Watchers of the same key or range and the same flags receive the same bytes.
 """
-
-WATCHER_OVERHEAD_BYTES: Final = 768
-"""The memory used by a watcher that is the only one on its key, excluding the key itself."""
 
 
 class WatchSink(Protocol):
@@ -152,71 +144,3 @@ class WatchLimits(NamedTuple):
 
     This takes a few milliseconds on the event loop. The rest follows immediately.
     """
-
-
-class WatcherSyncState(Enum):
-    """Where a watcher is stored. It is always in exactly one place."""
-
-    SYNCED = "in the hub's synced group; has everything up to the hub's revision"
-    FUTURE = "in the hub's future; starts above the hub's revision"
-    UNSYNCED = "in the hub's unsynced group; reads history from next_rev on"
-    BLOCKED = "in its stream's blocked; waits for a writable sink, then reads from next_rev on"
-    COMPACTED = "nowhere but under its id; the history that it needs is compacted"
-    CLOSED = "nowhere"
-
-
-class Watcher:
-    """One watch.
-
-    ``next_rev`` is the first revision that the watcher has not received. While it is SYNCED,
-    ``next_rev`` is not updated, so that a batch does not have to modify every watcher. In this
-    state, use the hub's revision plus one instead. ``id_field`` is the encoded watch_id field,
-    which is empty for ID 0.
-
-    ``bucket`` is the watcher's position in its `WatcherGroup`. ``progress_queue`` is its position
-    in the `ProgressScheduler`, or -1 if it receives no progress notifications.
-
-    Progress notifications are sent to watchers that had no events since the last notification was
-    due. ``received_history`` means that the watcher has received history since then
-    (``bucket.sent_rev`` covers other events). ``progress_rev`` is the hub's revision at that time.
-    """
-
-    def __init__(
-        self, stream: WatchStream, id: WatchID, key: bytes, end: bytes | None, *, flags: int
-    ) -> None:
-        self.stream = stream
-        self.id = id
-        self.id_field = b""
-        self.key = key
-        self.end = end
-        self.flags = flags
-        self.next_rev = 0
-        self.state = WatcherSyncState.CLOSED
-        self.bucket: IdenticalWatcherBucket | None = None
-        # Look up these methods only once, because every event for this watcher needs them.
-        self.send = stream.send
-        self.writable = stream.writable
-        self.progress_queue = -1
-        self.received_history = False
-        self.progress_rev = 0
-
-    @property
-    def memory_bytes(self) -> int:
-        """The bytes that the watcher needs."""
-        return WATCHER_OVERHEAD_BYTES + len(self.key) + len(self.end or b"")
-
-    @property
-    def is_waiting_for_client(self) -> bool:
-        return self.state is WatcherSyncState.BLOCKED and not self.stream.ready
-
-    def set_state(self, state: WatcherSyncState) -> None:
-        """Record where the watcher is stored from now on, and update its stream's counters."""
-        # With these counters, `WatchStream.request_progress` knows immediately whether all watches
-        # are up to date.
-        stream, previous = self.stream, self.state
-        stream.synced += (state is WatcherSyncState.SYNCED) - (previous is WatcherSyncState.SYNCED)
-        stream.compacted += (state is WatcherSyncState.COMPACTED) - (
-            previous is WatcherSyncState.COMPACTED
-        )
-        self.state = state
-        assert 0 <= stream.synced <= len(stream.watchers), (stream.synced, len(stream.watchers))

@@ -9,7 +9,8 @@ from sortedcontainers import SortedList
 from kvorum._common.step_timer import StepTimer
 from kvorum._common.types import Revision
 from kvorum._member.mvcc.store_reader import KeyChange
-from kvorum._member.mvcc.watch.types import Watcher, WatchLimits
+from kvorum._member.mvcc.watch.types import WatchLimits
+from kvorum._member.mvcc.watch.watcher import Watcher
 from kvorum._member.mvcc.watch.watcher_group import WatcherGroup
 
 

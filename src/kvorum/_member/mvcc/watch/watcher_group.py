@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 from kvorum._member.mvcc.store_reader import KeyChange
 from kvorum._member.mvcc.watch.interval_tree import IntervalMap
-from kvorum._member.mvcc.watch.types import OPEN_END, Watcher
+from kvorum._member.mvcc.watch.types import OPEN_END
+from kvorum._member.mvcc.watch.watcher import Watcher
 
 
 class WatchedRange:
