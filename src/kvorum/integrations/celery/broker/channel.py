@@ -8,19 +8,17 @@ import os
 from collections.abc import Callable
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from kombu.utils import json
 
 from kvorum._toolkit.task_queue.holdings import Outcome
 from kvorum.integrations.celery.broker import broadcasts
+from kvorum.integrations.celery.broker.base_transport import BaseTransport
 from kvorum.integrations.celery.broker.publishing import PublishingChannel
 from kvorum.integrations.celery.broker.receiver import Delivery, Receiver
 from kvorum.integrations.celery.broker.routing import escape
-
-if TYPE_CHECKING:
-    from kvorum.integrations.celery.broker.transport import Transport
 
 
 class _Subscription(NamedTuple):
@@ -44,7 +42,7 @@ def get_delivery(message: Any) -> Delivery | None:
 class Channel(PublishingChannel):
     do_restore = False
 
-    def __init__(self, connection: Transport, **options: Any) -> None:
+    def __init__(self, connection: BaseTransport, **options: Any) -> None:
         super().__init__(connection, **options)
         self._subscriptions: dict[str, _Subscription] = {}
         """By consumer tag."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import unquote
 from uuid import uuid4
 
@@ -28,6 +28,7 @@ from kvorum._toolkit.once import Fence, HistoryLost, Once
 from kvorum._toolkit.task_queue.purge import purge
 from kvorum.client import Delete, Error, OutcomeUnknown, Put, QuotaExceeded, Unavailable
 from kvorum.integrations.celery.accepted_work import is_accepted_work, is_in_task
+from kvorum.integrations.celery.broker.base_transport import BaseTransport
 from kvorum.integrations.celery.broker.routing import (
     escape,
     is_task_queue,
@@ -36,9 +37,6 @@ from kvorum.integrations.celery.broker.routing import (
 )
 from kvorum.integrations.celery.store_format import check_format
 from kvorum.integrations.celery.time_limits import outlast_time_limits
-
-if TYPE_CHECKING:
-    from kvorum.integrations.celery.broker.transport import Transport
 
 T = TypeVar("T")
 
@@ -68,10 +66,10 @@ def _wait_like_message(attempt: Callable[[], T], *also: type[Error]) -> T:
 
 
 class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
-    connection: Transport
+    connection: BaseTransport
     prepare_queue_arguments = staticmethod(to_rabbitmq_queue_arguments)
 
-    def __init__(self, connection: Transport, **options: Any) -> None:
+    def __init__(self, connection: BaseTransport, **options: Any) -> None:
         super().__init__(connection, **options)
         self._db = connection.db
         self._is_sending = False

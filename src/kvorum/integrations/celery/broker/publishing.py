@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 from urllib.parse import unquote
 
 from kombu.exceptions import ChannelError, DecodeError, OperationalError
@@ -34,15 +34,13 @@ from kvorum.client import (
     Unavailable,
 )
 from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work, is_in_task
+from kvorum.integrations.celery.broker.base_transport import BaseTransport
 from kvorum.integrations.celery.broker.declarations import DeclaringChannel
 from kvorum.integrations.celery.broker.revocation_names import list_revoked_names
 from kvorum.integrations.celery.broker.routing import escape, is_fanout_for_tasks
 from kvorum.integrations.celery.store import log
 from kvorum.integrations.celery.store_format import check_format
 from kvorum.integrations.celery.time_limits import outlast_time_limits
-
-if TYPE_CHECKING:
-    from kvorum.integrations.celery.broker.transport import Transport
 
 T = TypeVar("T")
 
@@ -98,7 +96,7 @@ def _run(attempt: Callable[[], T], *, waits: bool) -> T:
 
 
 class PublishingChannel(DeclaringChannel):
-    def __init__(self, connection: Transport, **options: Any) -> None:
+    def __init__(self, connection: BaseTransport, **options: Any) -> None:
         super().__init__(connection, **options)
         self._publisher = connection.publisher
         self._drops_events_until = 0.0

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvorum._toolkit.descriptions import Description
 from kvorum._toolkit.task_queue.consumer import Consumer
 from kvorum._toolkit.task_queue.holdings import HeldMessage, Outcome
-
-if TYPE_CHECKING:
-    from kvorum.integrations.celery.broker.transport import Transport
+from kvorum.integrations.celery.broker.base_transport import BaseTransport
 
 
 class Delivery:
@@ -51,7 +49,7 @@ class Receiver:
 
     def __init__(
         self,
-        transport: Transport,
+        transport: BaseTransport,
         on_lost: Callable[[], None] = lambda: None,
         description: Description | None = None,
     ) -> None:
@@ -68,7 +66,7 @@ class Receiver:
             self._consumer.description = description
         self._task = transport.start_task(self._consumer.run, self._post)
 
-    def attach(self, transport: Transport, deliver: Callable[[Delivery, bytes], bool]) -> None:
+    def attach(self, transport: BaseTransport, deliver: Callable[[Delivery, bytes], bool]) -> None:
         """``deliver`` is called in Celery's thread, and returns whether it has found a callback."""
         self._transport, self._deliver = transport, deliver
 
