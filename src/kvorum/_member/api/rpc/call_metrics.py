@@ -23,7 +23,7 @@ from kvorum._member.mvcc.store import OperationCounters
 from kvorum._member.server.observability.slow_requests import SlowRequest, log_slow_request
 from kvorum._wire.http2.core.grpc_framing import PREFIX_SIZE
 from kvorum._wire.http2.server import GrpcMethod, ServerCall
-from kvorum._wire.http2.server.grpc_method import UnaryHandler
+from kvorum._wire.http2.server.grpc_method import ObservedCall
 
 ByteCountSource = Callable[[], tuple[int, int]]
 """Returns the number of bytes received and sent."""
@@ -152,7 +152,7 @@ class _CallTimer:
         self._histogram = histogram
         self._slow_threshold = slow_threshold
         self._request_type = request_type
-        self._requests: dict[ServerCall, bytes] = {}
+        self._requests: dict[ObservedCall, bytes] = {}
         """The requests of running calls."""
         self._window_end = -inf
         self._warnings_in_window = 0
@@ -162,11 +162,13 @@ class _CallTimer:
         if self._request_type is not None and self._slow_threshold < inf:
             method.handler = partial(self._record_request, method.handler)
 
-    def _record_request(self, handler: UnaryHandler, call: ServerCall, message: bytes) -> None:
+    def _record_request(
+        self, handler: Callable[[ServerCall, bytes], None], call: ServerCall, message: bytes
+    ) -> None:
         self._requests[call] = message
         handler(call, message)
 
-    def _on_call_start(self, call: ServerCall) -> Callable[[], None]:
+    def _on_call_start(self, call: ObservedCall) -> Callable[[], None]:
         started_at = perf_counter()
 
         def on_call_end() -> None:
@@ -179,7 +181,7 @@ class _CallTimer:
 
         return on_call_end
 
-    def _warn_slow_call(self, call: ServerCall, seconds: float, message: bytes | None) -> None:
+    def _warn_slow_call(self, call: ObservedCall, seconds: float, message: bytes | None) -> None:
         now = perf_counter()
         if now >= self._window_end:
             self._window_end, self._warnings_in_window = now + 1.0, 0

@@ -19,6 +19,7 @@ from kvorum._member.api.method_table import METHODS
 from kvorum._member.config import ServerConfig
 from kvorum._member.server.errors import StartError
 from kvorum._wire.http2.server import GrpcMethod, ServerCall
+from kvorum._wire.http2.server.grpc_method import ObservedCall
 from kvorum._wire.pb import etcdserverpb as pb
 
 EXPORT_TIMEOUT_SECONDS: Final = 2.0
@@ -171,7 +172,7 @@ class RpcTracer:
         self._extract_context = TraceContextTextMapPropagator().extract
         self._trace_api: Any = trace
         self._common_attributes = _build_address_attributes(config)
-        self._requests: dict[ServerCall, _TracedRequest] = {}
+        self._requests: dict[ObservedCall, _TracedRequest] = {}
 
     def instrument_methods(self, methods: Mapping[str, GrpcMethod]) -> None:
         """Trace the calls of these methods. Call this before any of them is served, and before
@@ -186,14 +187,14 @@ class RpcTracer:
         self._provider.shutdown()
 
     def _make_span_hook(
-        self, path: str, previous_hook: Callable[[ServerCall], Callable[[], None]] | None
-    ) -> Callable[[ServerCall], Callable[[], None]]:
+        self, path: str, previous_hook: Callable[[ObservedCall], Callable[[], None]] | None
+    ) -> Callable[[ObservedCall], Callable[[], None]]:
         """Return the hook that starts the span of each call. A method has only one hook, so the new
         hook also calls ``previous_hook``."""
         name = path[1:]
         attributes = {"rpc.system.name": "grpc", "rpc.method": name, **self._common_attributes}
 
-        def on_call_start(call: ServerCall) -> Callable[[], None]:
+        def on_call_start(call: ObservedCall) -> Callable[[], None]:
             previous_on_end = previous_hook(call) if previous_hook is not None else None
             span = self._tracer.start_span(
                 name,
@@ -218,7 +219,7 @@ class RpcTracer:
 
         return record_and_handle
 
-    def _end_span(self, call: ServerCall, span: Any) -> None:
+    def _end_span(self, call: ObservedCall, span: Any) -> None:
         traced = self._requests.pop(call, None)
         if not span.is_recording():
             return

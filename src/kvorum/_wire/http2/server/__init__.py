@@ -3,7 +3,8 @@
 A gRPC request passes through these modules: ``server`` reads the socket, ``connection`` parses the
 frames, ``request_headers`` and ``server_context`` find the requested method, and ``call``
 handles the request and its response. Other HTTP requests go through ``http_stream`` (HTTP/2) or
-``http1``, and ``http_dispatcher`` runs their handlers.
+``http1``, and ``http_dispatcher`` runs their handlers. Only ``call`` and ``http_stream`` refer back
+to their ``connection``.
 
 Clients share the event loop. Each connection gets a slice of time per iteration, and the rest of
 its input waits in ``input_scheduler``. Nothing can overtake an entry in the log, so a write counts

@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from kvorum._common.errors import MemoryBudgetExhausted
-from kvorum._wire.http2.core.limits import CALL_OVERHEAD_BYTES
+from kvorum._wire.http2.core.endpoint import BaseHttp2Connection
+from kvorum._wire.http2.core.limits import CALL_OVERHEAD_BYTES, Limits
 from kvorum._wire.http2.server.memory_budget import MemoryAccount
-
-if TYPE_CHECKING:
-    from kvorum._wire.http2.server.connection import ServerConnection
 
 CALL_MEMORY_BYTES: Final = 4096
 """The bytes that a running call needs, in addition to its request."""
 REQUEST_COPIES: Final = 3
 """The number of copies of a request in memory: as received, parsed, and in its log entry."""
+
+
+class MeteredConnection(BaseHttp2Connection):
+    """A connection on which unary calls count themselves while they are in flight."""
+
+    def __init__(self, limits: Limits, wake: Callable[[], None], now: float) -> None:
+        super().__init__(limits, wake, now)
+        # The total cost of all in-flight unary calls. See ``Limits.max_inflight_bytes``.
+        self.inflight_bytes = 0
+        # Their number. The memory of their streams is a part of what they have reserved.
+        self.inflight_calls = 0
 
 
 class CallMemory:
@@ -31,14 +41,14 @@ class CallMemory:
         self._running = 0
         self._retained = 0
         self._waiting = 0  # the part of ``_retained`` that was running
-        self._conn: ServerConnection | None = None  # while the call is in flight
+        self._conn: MeteredConnection | None = None  # while the call is in flight
         self._inflight = 0
         self._charged = 0  # the part of ``_inflight`` that comes from `charge`
         self._cancel_token: object = None
         self._is_pinned = False
         self._has_ended = False
 
-    def start(self, request_bytes: int, conn: ServerConnection | None) -> None:
+    def start(self, request_bytes: int, conn: MeteredConnection | None) -> None:
         """Begin to run a unary request. Raises MemoryBudgetExhausted."""
         if conn is not None:
             self._conn = conn

@@ -17,7 +17,6 @@ from typing import Final, cast
 
 from kvorum._common.errors import EtcdError, MemoryBudgetExhausted, status_for_exception
 from kvorum._wire.http2.core import frames
-from kvorum._wire.http2.core.endpoint import BaseHttp2Connection
 from kvorum._wire.http2.core.frames import (
     DATA,
     END_HEADERS,
@@ -40,6 +39,7 @@ from kvorum._wire.http2.core.limits import (
 )
 from kvorum._wire.http2.core.stream import Stream
 from kvorum._wire.http2.server.call import InstrumentedServerCall, ServerCall
+from kvorum._wire.http2.server.call_memory import MeteredConnection
 from kvorum._wire.http2.server.grpc_method import GrpcMethod
 from kvorum._wire.http2.server.http_messages import UNKNOWN_REMOTE, HttpRequest, RemotePeerInfo
 from kvorum._wire.http2.server.http_stream import HttpRequestStream
@@ -90,7 +90,7 @@ _MALFORMED_HEADERS: Final = RequestHeaders((), "")
 """Passed to the fast path instead of malformed headers, after their stream was reset."""
 
 
-class ServerConnection(BaseHttp2Connection):
+class ServerConnection(MeteredConnection):
     """Accepts calls. The first bytes that it receives are the client's connection preface."""
 
     def __init__(
@@ -131,10 +131,6 @@ class ServerConnection(BaseHttp2Connection):
         # ``message_bytes`` excludes.
         self.http_received = 0
         self.http_sent = 0
-        # The total cost of all in-flight unary calls. See ``Limits.max_inflight_bytes``.
-        self.inflight_bytes = 0
-        # Their number. The memory of their streams is a part of what they have reserved.
-        self.inflight_calls = 0
         # The memory of output that the socket has not accepted, as last reported.
         self._unsent = 0
         # Calls with messages that were not delivered for lack of time, in the order in which they

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from kvorum._wire.http2.server.call import ServerCall
+from typing import Any, Final, Protocol
 
 _STATUS_CODE_COUNT = 17  # gRPC's status codes are 0 to 16
 MAX_CLIENT_VERSIONS = 64
@@ -25,6 +22,20 @@ class CallCounter:
     def __init__(self, next_sample: int = NEVER_SAMPLE) -> None:
         self.started = 0
         self.next_sample = next_sample
+
+
+class ObservedCall(Protocol):
+    """What a method's observer may read. `ServerCall` implements it."""
+
+    @property
+    def path(self) -> str: ...
+    @property
+    def peer(self) -> str: ...
+    @property
+    def metadata(self) -> list[tuple[str, str]]: ...
+    @property
+    def code(self) -> int:
+        """The status, once the call has ended."""
 
 
 class GrpcMethod:
@@ -57,7 +68,7 @@ class GrpcMethod:
         self.handled = [0] * _STATUS_CODE_COUNT
         self.received = 0
         self.sent = 0
-        self.observer: Callable[[ServerCall], Callable[[], None]] | None = None
+        self.observer: Callable[[ObservedCall], Callable[[], None]] | None = None
         self.sampler: Callable[[Any, CallCounter], Callable[[Any], None]] | None = None
 
     @property
@@ -77,6 +88,3 @@ class GrpcMethod:
     def __repr__(self) -> str:
         kind = "streaming" if self.streaming else "unary"
         return f"<Method {kind} started={self.started} handled={sum(self.handled)}>"
-
-
-UnaryHandler = Callable[["ServerCall", bytes], None]
