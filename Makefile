@@ -31,6 +31,7 @@ check: docs ## Check style, types, imports and documentation (WITHOUT=mypyc save
 	$(BIN)/mypy
 	$(BIN)/basedpyright
 	$(BIN)/lint-imports
+	$(PYTEST) -q -n 0 tests/conventions/test_import_cycles.py
 	$(BIN)/python scripts/ui/check_types_and_vendor.py
 	$(if $(filter mypyc,$(WITHOUT)),,KVORUM_COMPILE=1 $(BIN)/python setup.py --quiet translate)
 fix: $(VENV)/.ready ## Format the code, and fix what ruff can fix
