@@ -1,6 +1,6 @@
 """Hides Linux APIs and server packages from the client if ``KVORUM_PORTABLE=1`` is set.
 
-The restrictions apply only to the client, the recipes and the parts of ``common`` that they import.
+The restrictions apply only to the client, the recipes and the parts of Kvorum that they import.
 Each import in those modules is checked, and modules such as ``os`` are replaced with restricted
 versions. The tests and the standard library are unaffected, because they need Linux APIs to start
 servers. The servers are also unaffected, because they run in other processes.
@@ -57,15 +57,11 @@ _OPTIONAL_PACKAGES: Final = {"msgspec", "opentelemetry"}
 """Optional dependencies. The client is allowed to import them on first use, but not while the
 client itself is being imported."""
 _SERVER_PACKAGES: Final = (
-    "kvorum._hosting.autocluster",
-    "kvorum._hosting.local_store",
     "kvorum._cli",
-    "kvorum._hosting.daemon",
-    "kvorum.embed",
-    "kvorum._hosting.provisioning",
+    "kvorum._hosting",
     "kvorum._member",
-    "kvorum._operations.sidecar",
-    "kvorum._operations.backup",
+    "kvorum._operations",
+    "kvorum.embed",
 )
 _CLOCK_RESOLUTION_SECONDS: Final = 1 / 64
 """The resolution of the monotonic clock on Windows before Python 3.13, in seconds."""

@@ -12,7 +12,7 @@ import subprocess, sys
 work = "import time\\nwhile time.process_time() < 0.25: pass\\n"
 subprocess.run([sys.executable, "-c", work])
 sidecar = f"print(flush=True)\\n{work}data = b'x' * (50 << 20)\\nopen(0).read()"
-subprocess.run([sys.executable, "-c", sidecar, "kvorum._operations.sidecar"])
+subprocess.run([sys.executable, "-c", sidecar, "kvorum.sidecar"])
 """
 
 
