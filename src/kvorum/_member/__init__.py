@@ -3,7 +3,7 @@
 A request arrives in `api`, and `server` turns it into a log entry. `raft` replicates the entry
 through `peer`, and `wal` makes it durable. Applying it changes `mvcc`, `lease`, `auth`, `alarm` or
 `membership`, which all keep their state in `backend`. `snap` handles snapshots, `bootstrap` opens
-the files, and `ipc` talks to the sidecar.
+the files, and `ipc` talks to the sidecar. `config` has the member's settings.
 
 These rules make a member fast in Python:
 

@@ -1,4 +1,4 @@
-"""Reads the records that the member of ``embed.local`` publishes: see `common.record_memory`.
+"""Reads the records that the member of ``embed.local`` publishes: see `_common.record_memory`.
 
 Nothing here waits. If anything is missing or in doubt, the caller sends a request.
 """

@@ -2,7 +2,7 @@
 // order: it replays the members' log, and each response's revision says where in the log it belongs.
 // Its last line is "accepted" or "rejected: REASON". Run it in tests/interop/etcd37:
 //
-//	go run ../../conformance/check_by_revision.go REPORT_DIRECTORY
+//	go run ../../suites/conformance/check_by_revision.go REPORT_DIRECTORY
 package main
 
 import (

@@ -1,7 +1,7 @@
 // Command explain_history shows where a report of etcd's robustness suite stops being linearizable.
 // The suite itself only says that it does. Run it in tests/interop/etcd37:
 //
-//	go run ../../conformance/explain_history.go REPORT_DIRECTORY
+//	go run ../../suites/conformance/explain_history.go REPORT_DIRECTORY
 package main
 
 import (

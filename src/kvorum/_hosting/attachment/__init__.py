@@ -1,4 +1,4 @@
-"""What an application and the process of its member agree on, for ``embed.local`` and ``join``.
+"""What an application of ``embed.local`` or ``embed.join`` and its member's process agree on.
 
 The application (`kvorum.embed.supervisor`) finds that process or starts it, sends it the options
 (`ipc`), and handles its `reports`. `restart_policy` decides what follows a process. The process is

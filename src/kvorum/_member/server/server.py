@@ -80,8 +80,8 @@ WAL_DRAIN_TIMEOUT_SECONDS: Final = 5.0
 
 
 class Server:
-    """A member without its listeners for clients and peers, which `embed` adds. It must be created
-    inside a running event loop.
+    """A member without its listeners for clients and peers, which `_hosting.assembly` adds. It
+    must be created inside a running event loop.
 
     `start` makes the member take part in the cluster. ``ready`` is set once the cluster knows this
     member's name and client URLs, and its data was compared with that of the other members.
@@ -226,7 +226,7 @@ class Server:
         # If the start had to read all records, part of the index is only in memory.
         self.maintenance.index_flush.flush_if_due()
         self._start_periodic_tasks()
-        # The initial check runs earlier, in `embed`, because a corrupt member must not serve.
+        # The initial check runs earlier, in `assembly`, because a corrupt member must not serve.
         self.corruption.start(self.tasks.spawn)
         self.repair.start(self._published, self.ready.set)
 
