@@ -18,7 +18,7 @@ from kvorum.client.errors import LeaseLost, QuotaExceeded
 from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.txn_ops import Scan
 
-log: Final = logging.getLogger(__name__)
+log: Final = logging.getLogger("kvorum.client")
 
 _PAGE_SIZE: Final = 2000
 
