@@ -4,7 +4,7 @@ VENV := $(or $(INSTALLED),.venv)
 BIN := $(VENV)/bin
 PYTEST = $(BIN)/python -m pytest
 PYTEST_COMPILED = $(PYTEST) --compiled
-CLIENT_TESTS := tests/integration/client tests/integration/recipes
+CLIENT_TESTS := tests/integration/client tests/integration/recipes tests/integration/toolkit
 GEVENT_TESTS ?= $(patsubst %,tests/integration/%.py,client/test_leases_and_locks client/test_watches recipes/test_queues)
 MINUTES ?= 10
 WITHIN_TIME = $(if $(BASE),--changed-since=$(BASE)) --slow-minutes=$(or $(SLOW_MINUTES),$(MINUTES))

@@ -22,7 +22,7 @@ FEATURE_TESTS: Final = {
     "src/kvorum/_hosting/daemon/": "e2e/deploy/test_systemd.py e2e/platforms/",
     "src/kvorum/client/shared_records.py": "e2e/local/",
     "src/kvorum/_common/record_memory.py": "e2e/local/",
-    "src/kvorum/embed/": "e2e/join/ e2e/local/",
+    "src/kvorum/embed/": "e2e/join/ e2e/local/ integration/hosting/assembly/",
     "src/kvorum/_wire/http2/": "interop/heavy_clients/ interop/test_http2 selftests/fuzz/",
     "src/kvorum/integrations/": "e2e/celery/ e2e/django_cache/",
     "src/kvorum/_hosting/local_store/": "e2e/local/",

@@ -14,6 +14,7 @@ on:
       - tests/suites/conformance/**
       - tests/integration/client/**
       - tests/integration/recipes/**
+      - tests/integration/toolkit/**
   pull_request:
     paths: *paths
 

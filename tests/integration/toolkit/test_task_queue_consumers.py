@@ -34,7 +34,7 @@ from kvorum._toolkit.task_queue.purge import purge
 from kvorum._toolkit.task_queue.tickets import Ticket, get_due_time
 from kvorum.client.plan import Plan
 from kvorum.integrations.celery.broker.routing import escape
-from tests.integration.recipes.task_queue_workers import Site, Worker, until
+from tests.integration.toolkit.task_queue_workers import Site, Worker, until
 
 pytestmark = pytest.mark.realtime
 
