@@ -32,7 +32,7 @@ from bench.slow_disk import SlowDisk
 from bench.workloads import BenchmarkSettings, Workload
 from harness.certificates import CertificateAuthority
 from harness.free_ports import free_port
-from tests.interop.heavy_clients.deployment import run_relay
+from harness.heavyload import run_relay
 
 OVERVIEW_METRICS: Final = ("member_percent", "member_mib", "p50_ms", "read_p50_ms")
 DATA_FLAGS: Final = ("--keys=5000", "--value-bytes=2000")

@@ -25,6 +25,8 @@ from typing import Final
 from playwright.sync_api import Browser
 
 from bench.process_usage import read_cpu_usage
+from harness.dashboard.browser import DashboardTab, launch_chromium
+from harness.dashboard.ui_command import run_ui
 from kvorum import Client, embed
 from kvorum._toolkit.listing.operations import JobOperations, TaskOperations
 from kvorum._toolkit.listing.pages import PAGE_ITEMS
@@ -33,8 +35,6 @@ from kvorum._toolkit.task_queue.messages import Message
 from kvorum._toolkit.task_queue.publisher import Publisher
 from kvorum.recipes import Queue
 from kvorum.testing import Factory
-from tests.e2e.ui.browser import DashboardTab, launch_chromium
-from tests.e2e.ui.test_ui_command import run_ui
 
 TASK_QUEUES, TASKS_PER_QUEUE = 100, 1000
 JOB_QUEUES, JOBS_PER_QUEUE = 100, 10

@@ -90,13 +90,13 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from kvorum._common import errors
-from tests.integration.member.api.gateway.differential_requests import (
+from harness.gateway_requests import (
     MALFORMED,
     NormalizedResponse,
+    is_equivalent_response,
     is_malformed,
 )
-from tests.integration.member.api.gateway.test_etcd_parity import is_equivalent_response
+from kvorum._common import errors
 
 Outcome = tuple[str, str, str]
 

@@ -20,7 +20,7 @@ from fuzz.fuzz_case import (
 from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.shrink import SHRINK_TIMEOUT_SECONDS, ChoiceSequence, shrink_choices
 from fuzz.targets.base import FuzzTarget
-from tests.interop.differential.shrink import shrink_failing_sequence as shrink_steps
+from harness.sequence_shrinker import shrink_failing_sequence as shrink_steps
 
 UNLIMITED: Final = 10**9
 REQUESTS_PER_EPISODE: Final = 1000

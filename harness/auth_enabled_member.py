@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from harness.auth_requests import PASSWORD, READWRITE, USER_PERMISSIONS
 from harness.embedded_member import MemberClient, make_member_config, run_member_with_config
 from harness.grpc_client import RpcMethod
 from kvorum._member.api.method_table import METHODS
 from kvorum._wire.pb import authpb
 from kvorum.embed import Member
-from tests.e2e.auth.request_generator import PASSWORD, READWRITE, USER_PERMISSIONS
 
 FAST_AUTH_SETTINGS = {"bcrypt_cost": 4}
 

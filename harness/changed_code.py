@@ -48,7 +48,12 @@ FEATURE_TESTS: Final = {
     "pyproject.toml": "e2e/packaging/",
     "setup.py": "e2e/packaging/",
     "sim/": "selftests/sim/",
+    "harness/auth_comparison.py": "e2e/auth/",
+    "harness/auth_requests.py": "e2e/auth/",
+    "harness/dashboard/": "e2e/ui/",
     "harness/faults/": "integration/faults/",
+    "harness/gateway_requests.py": "integration/member/api/gateway/",
+    "harness/heavyload.py": "interop/heavy_clients/",
     "tests/integration/faults/features/": "integration/faults/",
 }
 """For the start of a path, the starts of test files below tests/. Those in ``unit`` and

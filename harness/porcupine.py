@@ -1,8 +1,7 @@
 """Cross-checks histories with Porcupine, an independent linearizability checker. The model that it
 uses is in ``tests/interop/porcupine``.
 
-The checker is built on first use. To build it in advance, run ``python -m
-harness.porcupine``.
+The checker is built on first use. To build it in advance, run ``python -m harness.porcupine``.
 
 Porcupine gets hints from our checker, so it is not fully independent. The hints only narrow its
 search, and cannot make an invalid history pass. We wrote the models of etcd for both checkers, so

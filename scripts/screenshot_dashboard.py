@@ -9,10 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Event
 from typing import Final
 
+from harness.dashboard.browser import DashboardTab, launch_chromium
 from harness.user_project import ROOT
 from kvorum import Client
 from kvorum.testing import Factory
-from tests.e2e.ui.browser import DashboardTab, launch_chromium
 
 LOAD_SECONDS: Final = 110
 """Long enough to fill the charts, and for the members to count their keys."""

@@ -16,10 +16,10 @@ from fuzz.known_differences import Outcome, grpc_outcomes_match
 from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.server_processes import Server
 from fuzz.targets.rpc_selection import pick_rpc
+from harness.auth_comparison import normalize_response
+from harness.auth_requests import USERS
 from harness.grpc_client import RpcResult
 from kvorum._member.api.method_table import METHODS, StreamingKind
-from tests.e2e.auth.request_generator import USERS
-from tests.e2e.auth.server_pair import normalize_response
 
 STREAM_TIMEOUT_SECONDS: Final = 0.2
 """How long to wait for a response on a stream."""

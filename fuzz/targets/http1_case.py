@@ -12,7 +12,7 @@ from typing import Any, Final
 from fuzz.bytes_literal import format_bytes_literal
 from fuzz.known_differences import http_responses_match
 from fuzz.server_processes import Server
-from tests.integration.member.api.gateway.differential_requests import (
+from harness.gateway_requests import (
     is_malformed,
     normalize_response,
 )

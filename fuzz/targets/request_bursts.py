@@ -14,8 +14,8 @@ from fuzz.server_processes import Server
 from fuzz.targets.grpc import GrpcCase
 from fuzz.targets.json_gateway import generate_gateway_request
 from fuzz.targets.rpc_selection import pick_expensive_rpc
+from harness.auth_requests import USERS
 from kvorum._member.api.method_table import StreamingKind
-from tests.e2e.auth.request_generator import USERS
 
 MAX_BURST_BYTES: Final = 48 << 20
 """Maximum total size of the requests in a burst."""

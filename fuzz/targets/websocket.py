@@ -13,8 +13,8 @@ from fuzz.known_differences import websocket_responses_match
 from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.server_processes import Server
 from fuzz.targets.duplex_socket_io import IDLE_TIMEOUT_SECONDS, send_and_receive
+from harness.gateway_requests import normalize_line
 from kvorum._member.api.method_table import METHODS, StreamingKind
-from tests.integration.member.api.gateway.differential_requests import normalize_line
 
 STREAMING_RPCS: Final = tuple(
     rpc for rpc in METHODS.values() if rpc.gateway_paths and rpc.kind is not StreamingKind.UNARY

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from harness.auth_comparison import SERVER_FLAGS, make_client_cert_auth_flags
 from harness.certificates import CertificateAuthority
 from harness.etcdctl_cluster_runner import ClusterEtcdctlComparator, ClusterEtcdctlRunner
 from harness.etcdctl_runner import EtcdctlCommand, ctl_command
 from harness.member_process import MemberFactory, MemberProcess
 from harness.server_binaries import EtcdBinaries
-from tests.e2e.auth.server_pair import SERVER_FLAGS, make_client_cert_auth_flags
 from tests.interop.etcdctl_scenarios import AUTH
 
 

@@ -11,13 +11,13 @@ import pytest
 
 from harness.failpoint_client import FailpointClient
 from harness.grpc_client import PUT, RANGE, GrpcClient
+from harness.heavyload import build_heavyload
 from harness.member_process import MemberFactory
 from harness.process_cluster import call_member
 from tests.integration.operations.proxy.proxy_harness import (
     create_proxy_process,
     start_gateway_or_proxy,
 )
-from tests.interop.heavy_clients.deployment import build_heavyload
 
 pytestmark = pytest.mark.slow
 

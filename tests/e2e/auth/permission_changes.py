@@ -8,10 +8,10 @@ from typing import Any, Final, NamedTuple
 
 import bcrypt
 
+from harness.auth_requests import PASSWORD, READWRITE, WRITE
 from harness.inprocess_cluster import FutureBackedCaller
 from kvorum._member.server.server import Server
 from kvorum._wire.pb import etcdserverpb as pb
-from tests.e2e.auth.request_generator import PASSWORD, READWRITE, WRITE
 
 Request = tuple[str, Any]
 """The kind of a log entry, and its request."""

@@ -17,6 +17,7 @@ from harness.auth_enabled_member import (
     auth_rpc,
     run_member_with_auth,
 )
+from harness.auth_requests import PASSWORD, READ, READWRITE, WRITE
 from harness.embedded_member import (
     MemberClient,
     async_test,
@@ -45,7 +46,6 @@ from kvorum._common.errors import Code
 from kvorum._member.server.authn import password_hashing
 from kvorum._wire.pb import etcdserverpb as pb
 from kvorum._wire.pb import mvccpb
-from tests.e2e.auth.request_generator import PASSWORD, READ, READWRITE, WRITE
 
 pytestmark = pytest.mark.realtime
 

@@ -17,22 +17,22 @@ from typing import Final
 import grpc
 import jwt
 
-from harness.certificates import CertificateAuthority
-from harness.grpc_client import HASH_KV, RpcResult
-from harness.member_process import MemberFactory
-from harness.server_binaries import EtcdBinaries
-from kvorum._common import errors
-from tests.e2e.auth.request_generator import (
-    USER_PERMISSIONS,
-    RandomAuthRequestGenerator,
-    RequestWithCaller,
-)
-from tests.e2e.auth.server_pair import (
+from harness.auth_comparison import (
     AuthTestServer,
     make_client_cert_auth_flags,
     normalize_response,
     start_server_pair,
 )
+from harness.auth_requests import (
+    USER_PERMISSIONS,
+    RandomAuthRequestGenerator,
+    RequestWithCaller,
+)
+from harness.certificates import CertificateAuthority
+from harness.grpc_client import HASH_KV, RpcResult
+from harness.member_process import MemberFactory
+from harness.server_binaries import EtcdBinaries
+from kvorum._common import errors
 
 CASE_COUNT: Final = int(os.environ.get("KVORUM_DIFF_STEPS") or 1_500)
 JWT_SECRET: Final = b"a secret of at least thirty-two bytes"

@@ -18,6 +18,7 @@ import pytest
 import kvorum
 from harness.async_grpc_client import GrpcChannel
 from harness.async_runner import async_test, poll_until
+from harness.auth_requests import PASSWORD
 from harness.certificates import CertificateAuthority
 from harness.embedded_member import (
     make_inprocess_member,
@@ -54,7 +55,6 @@ from tests.e2e.auth.permission_changes import (
     put,
     revoke_role,
 )
-from tests.e2e.auth.request_generator import PASSWORD
 from tests.integration.member.api.gateway import test_streams as gateway
 from tests.integration.member.api.gateway.test_websocket_framing import TEXT, build_client_frame
 from tests.integration.member.cluster import test_snapshot_catchup as catchup

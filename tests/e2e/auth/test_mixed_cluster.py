@@ -5,12 +5,12 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
+from harness.auth_comparison import SERVER_FLAGS, AuthTestServer
+from harness.auth_requests import RandomAuthRequestGenerator, RequestWithCaller
 from harness.grpc_client import HASH_KV, STATUS
 from harness.member_process import MemberFactory
 from harness.polling import wait_for
 from harness.process_cluster import start_cluster
-from tests.e2e.auth.request_generator import RandomAuthRequestGenerator, RequestWithCaller
-from tests.e2e.auth.server_pair import SERVER_FLAGS, AuthTestServer
 from tests.e2e.auth.test_etcd_parity import ALL_CALLERS, CASE_COUNT, INVALID_TOKENS
 
 

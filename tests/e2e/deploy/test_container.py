@@ -31,6 +31,7 @@ from fuzz.targets.request_floods import (
     PeerFloodTarget,
 )
 from harness.grpc_client import RANGE, WATCH_PATH
+from harness.heavyload import build_heavyload
 from harness.polling import wait_for
 from kvorum._wire.pb import etcdserverpb as pb
 from scripts.release import find_previous_release
@@ -42,7 +43,7 @@ from tests.e2e.deploy.container_images import (
 )
 from tests.e2e.deploy.containers import Container, connect
 from tests.e2e.upgrade.test_upgrade import WriteLoadGenerator
-from tests.interop.heavy_clients.deployment import build_heavyload, sample_memory
+from tests.interop.heavy_clients.deployment import sample_memory
 from tests.interop.heavy_clients.test_go_client import LOADS
 
 pytestmark = [pytest.mark.long, pytest.mark.root, pytest.mark.timeout(func_only=True)]

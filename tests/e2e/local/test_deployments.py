@@ -15,12 +15,13 @@ from pathlib import Path
 
 import pytest
 
+from harness.dashboard.ui_command import run_ui
 from harness.polling import HANG_SECONDS, LONG_TTL, wait_for
 from kvorum import Client
 from kvorum._hosting.provisioning.member_dir import MemberDir
 from tests.e2e.local.releases import create_release
 from tests.e2e.local.stores import OPEN, Machine, read_line
-from tests.e2e.ui.test_ui_command import fetch_status, run_ui
+from tests.e2e.ui.test_ui_command import fetch_status
 from tests.e2e.up.bad_year import run_ctl, wait_for_advice
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
 

@@ -15,7 +15,7 @@ from scripts.ui.npm_packages import NpmInstallError, install_npm_packages
 if TYPE_CHECKING:
     from playwright.sync_api import Browser
 
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 OPEN_TABS_KEY = pytest.StashKey[list["DashboardTab"]]()
 """Stash key for the tabs that a test has opened."""
@@ -38,7 +38,7 @@ def browser() -> Iterator[Browser]:
     """A Chromium instance. It is closed after each module, because other tests cannot run an event
     loop while Playwright is active."""
     pytest.importorskip("playwright", reason="Playwright is missing: run `make setup`")
-    from tests.e2e.ui.browser import CHROMIUM_PATH, launch_chromium
+    from harness.dashboard.browser import CHROMIUM_PATH, launch_chromium
 
     require_prerequisite(
         CHROMIUM_PATH is not None, "Chromium is missing: apt-get install chromium-headless-shell"
@@ -77,7 +77,7 @@ def open_tab(
     browser: Browser, shared_member: Member, request: pytest.FixtureRequest
 ) -> Iterator[Callable[..., DashboardTab]]:
     """A function that opens a dashboard tab. The test fails if any tab reports a browser error."""
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
     tabs = request.node.stash[OPEN_TABS_KEY] = []
 

@@ -12,11 +12,9 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-Json = dict[str, Any]
+from harness.dashboard.fake_api import HEALTHY_TIME, Json
 
 MIB, GIB, DAY_SECONDS = 1 << 20, 1 << 30, 86_400
-HEALTHY_TIME = datetime(2026, 12, 20, 10, 22, 8, tzinfo=UTC)
-"""The current time in the healthy scenario."""
 DEGRADED_TIME = datetime(2026, 12, 20, 10, 52, 14, tzinfo=UTC)
 """The current time in the degraded scenario, in which n2's disk has been slow for 21 minutes."""
 

@@ -22,7 +22,7 @@ from tests.e2e.ui.user_shell import AWKWARD, UserShell
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 TabFactory = Callable[..., "DashboardTab"]
 

@@ -14,7 +14,7 @@ from kvorum.testing import Factory, Member
 if TYPE_CHECKING:
     from playwright.sync_api import Locator, Page
 
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 TabFactory = Callable[..., "DashboardTab"]
 

@@ -16,7 +16,7 @@ from tests.e2e.ui.gateway_client import call_gateway
 if TYPE_CHECKING:
     from playwright.sync_api import Locator, Page
 
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 TabFactory = Callable[..., "DashboardTab"]
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from playwright.sync_api import Route, expect
 
+from harness.dashboard.ui_command import run_ui
 from kvorum import embed
 from kvorum.testing import Cluster, Member
 from tests.e2e.ui.fake_responses import (
@@ -19,10 +20,9 @@ from tests.e2e.ui.fake_responses import (
     make_traffic_response,
 )
 from tests.e2e.ui.gateway_client import PASSWORD, enable_auth
-from tests.e2e.ui.test_ui_command import run_ui
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 TabFactory = Callable[..., "DashboardTab"]
 

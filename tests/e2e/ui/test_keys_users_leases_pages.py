@@ -12,7 +12,7 @@ from kvorum.client import Client
 from kvorum.testing import Factory, Member
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 XSS_IMAGE = "<img src=x onerror=\"document.title='run'\">"
 XSS_PAYLOAD = f"{XSS_IMAGE}<script>document.title='run'</script>"

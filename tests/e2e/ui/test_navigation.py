@@ -14,7 +14,7 @@ from playwright.sync_api import expect
 from tests.e2e.ui.fake_responses import DEGRADED_TIME, make_cluster_responses
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 TabFactory = Callable[..., "DashboardTab"]
 

@@ -28,7 +28,7 @@ pytest.importorskip("playwright", reason="Playwright is missing: run `make setup
 
 from playwright.sync_api import Locator, expect
 
-from tests.e2e.ui.browser import CHROMIUM_PATH, SCREENSHOT_DIR, DashboardTab, launch_chromium
+from harness.dashboard.browser import CHROMIUM_PATH, SCREENSHOT_DIR, DashboardTab, launch_chromium
 
 QUOTA_BYTES: Final = 64 << 20
 FILL_VALUE_BYTES: Final = 1 << 20

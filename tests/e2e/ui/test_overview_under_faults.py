@@ -20,7 +20,7 @@ from kvorum.testing import Cluster, Member
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 NOTICE_SECONDS: Final = 10.0
 READ_OVERVIEW_SCRIPT: Final = """() => {

@@ -26,7 +26,7 @@ from tests.e2e.ui.fake_responses import (
 from tests.e2e.ui.gateway_client import PASSWORD, call_gateway, enable_auth
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 PAGE_FRAGMENTS = {
     "overview": "#/",

@@ -13,17 +13,18 @@ from typing import TYPE_CHECKING
 from celery import Celery
 from playwright.sync_api import expect
 
+from harness.dashboard.ui_command import run_ui
 from kvorum import Client, embed
 from kvorum.integrations.celery import configure
 from kvorum.integrations.celery.store import get_shared_client
 from kvorum.recipes import Partitions, Queue, ReadWriteLock, Semaphore
 from kvorum.testing import Member
-from tests.e2e.ui.test_ui_command import THIS_PROCESS, run_ui
+from tests.e2e.ui.test_ui_command import THIS_PROCESS
 from tests.e2e.ui.user_shell import UserShell
 from tests.integration.operations.sidecar.insight.task_keys import HOUR, TaskKeys
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 TabFactory = Callable[..., "DashboardTab"]
 

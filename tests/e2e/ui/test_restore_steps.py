@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING, NamedTuple
 import pytest
 from playwright.sync_api import expect
 
+from harness.dashboard.ui_command import run_ui
 from harness.polling import HANG_SECONDS, wait_for
 from harness.simulated_hosts import SimulatedHost, SimulatedHostFactory
 from kvorum import Client, embed
-from tests.e2e.ui.test_ui_command import run_ui
 from tests.e2e.ui.user_shell import AWKWARD, UserShell
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 TabFactory = Callable[..., "DashboardTab"]
 

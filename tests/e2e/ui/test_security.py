@@ -19,7 +19,7 @@ from tests.e2e.ui.fake_responses import (
 from tests.e2e.ui.gateway_client import PASSWORD, call_gateway, enable_auth, get_kvs, put_key
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 TabFactory = Callable[..., "DashboardTab"]
 

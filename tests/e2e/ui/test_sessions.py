@@ -16,7 +16,7 @@ from tests.e2e.ui.gateway_client import PASSWORD, enable_auth
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 TabFactory = Callable[..., "DashboardTab"]
 

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 from playwright.sync_api import expect
 
+from harness.dashboard.browser import MOBILE_WIDTH
 from kvorum import Client, QuotaExceeded
 from kvorum.testing import Factory
-from tests.e2e.ui.browser import MOBILE_WIDTH
 from tests.e2e.ui.fake_responses import SPACE_RESPONSE, make_cluster_responses
 from tests.e2e.ui.user_shell import UserShell
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 TabFactory = Callable[..., "DashboardTab"]
 

@@ -17,6 +17,7 @@ from urllib.parse import quote
 import pytest
 from playwright.sync_api import expect
 
+from harness.dashboard.ui_command import run_ui
 from harness.free_ports import free_port
 from harness.polling import wait_for
 from harness.simulated_hosts import SimulatedHost
@@ -27,14 +28,13 @@ from kvorum._operations.sidecar.insight.rules import commands as finding_command
 from kvorum._wire.pb import insightpb as pb
 from kvorum.testing import Factory
 from tests.e2e.ui.fake_responses import make_cluster_responses
-from tests.e2e.ui.test_ui_command import run_ui
 from tests.e2e.ui.user_shell import AWKWARD, UserShell
 from tests.integration.operations.sidecar.insight.task_keys import TaskKeys
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 KEYS = {
     f"/{AWKWARD}/k": f"/{AWKWARD}/k".encode(),

@@ -7,10 +7,9 @@ import os
 import re
 import socket
 import subprocess
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
@@ -21,6 +20,7 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import expect
 
+from harness.dashboard.ui_command import COMMAND, run_ui
 from harness.free_ports import find_free_port_range
 from harness.polling import wait_for
 from kvorum import Client, embed
@@ -30,28 +30,12 @@ from kvorum.testing import Factory, Member
 from tests.e2e.ui.gateway_client import PASSWORD, call_gateway, enable_auth
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 TabFactory = Callable[..., "DashboardTab"]
 
-COMMAND = (str(Path(sys.executable).with_name("kvorumctl")), "ui")
 THIS_PROCESS = f"{socket.gethostname()} (pid {os.getpid()})"
 WAIT_MS = 30_000
-
-
-@contextmanager
-def run_ui(*flags: str, **variables: str) -> Iterator[str]:
-    """Provide the link, without the ``/ui/`` at its end."""
-    with subprocess.Popen(
-        [*COMMAND, *flags], env=variables, stdout=subprocess.PIPE, text=True
-    ) as process:
-        try:
-            assert process.stdout is not None
-            link = process.stdout.readline()
-            assert link.endswith("/ui/\n"), link
-            yield link.removesuffix("/ui/\n")
-        finally:
-            process.terminate()
 
 
 def fetch_status(link: str, path: str = "/v3/kv/range", **headers: str) -> int:

@@ -13,13 +13,13 @@ from harness.go_build import build_go_binary
 from harness.grpc_client import RANGE
 from harness.member_process import MemberFactory
 from harness.process_cluster import start_members
+from harness.sequence_shrinker import shrink_failing_sequence
 from harness.server_binaries import get_etcd_major_minor
 from kvorum._wire.pb import etcdserverpb as pb
 from tests.interop.differential import random_kv_requests
 from tests.interop.differential.request_generator import RequestGenerator
 from tests.interop.differential.runner import DifferentialRunner, ResponseMismatchError
 from tests.interop.differential.server_driver import ServerStepRunner
-from tests.interop.differential.shrink import shrink_failing_sequence
 from tests.interop.differential.steps import RequestStep
 
 pytestmark = pytest.mark.etcd

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import subprocess
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import Final
 
 from bench.process_usage import read_memory_usage
 from harness.free_ports import free_port
-from harness.go_build import build_go_binary
 from harness.grpc_client import STATUS
+from harness.heavyload import run_relay
 from harness.member_process import MemberProcess
 from harness.process_cluster import call_member, sort_leader_first, start_members
 from harness.server_binaries import is_kvorum_binary
@@ -23,21 +21,6 @@ MEMORY_LIMIT_MIB: Final = 256 + 200e6 / 2**20
 SAMPLE_SECONDS: Final = 0.05
 CLIENT_TIMEOUT_SECONDS: Final = 500.0
 """Only stops a client that hangs, before pytest's own timeout does."""
-
-
-def build_heavyload() -> Path:
-    return Path(build_go_binary(Path(__file__).with_name("heavyload"), "heavyload"))
-
-
-@contextmanager
-def run_relay(port: int, target_port: int, round_trip_ms: int) -> Iterator[None]:
-    """Forward connections from one local port to another, with a delay."""
-    arguments = (f"{round_trip_ms / 2}ms", f"127.0.0.1:{port}", f"127.0.0.1:{target_port}")
-    with subprocess.Popen([build_heavyload(), "relay", *arguments]) as process:
-        try:
-            yield
-        finally:
-            process.kill()
 
 
 @contextmanager

@@ -14,6 +14,7 @@ import pytest
 
 from harness.certificates import CertificateAuthority
 from harness.free_ports import free_port
+from harness.heavyload import build_heavyload
 from harness.member_process import MemberFactory, MemberProcess
 from harness.prerequisites import require_prerequisite
 from harness.process_cluster import move_leader
@@ -21,7 +22,6 @@ from harness.server_binaries import EtcdBinaries, is_kvorum_binary
 from tests.interop.heavy_clients.deployment import (
     CLIENT_TIMEOUT_SECONDS,
     assert_stable,
-    build_heavyload,
     start_distant_cluster,
 )
 

@@ -8,19 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from harness.member_process import MemberFactory
-from harness.polling import wait_for
-from harness.process_cluster import start_members
-from tests.integration.member.api.gateway.differential_requests import (
+from harness.gateway_requests import (
     GatewayClient,
     GatewayRequest,
-    NormalizedResponse,
     encode_base64,
     generate_field_requests,
     generate_path_requests,
     generate_scenario_requests,
-    is_malformed,
+    is_equivalent_response,
 )
+from harness.member_process import MemberFactory
+from harness.polling import wait_for
+from harness.process_cluster import start_members
 
 # Unlike etcd, Kvorum rejects cross-origin requests unless --cors allows them.
 FLAGS = ["--bcrypt-cost=4", "--unsafe-no-fsync", "--log-level=error", "--cors=*"]
@@ -57,17 +56,6 @@ def assert_same_responses(
             differences.append(f"{request}\n  etcd {expected}\n  kvorum {actual}")
     assert not differences, f"{len(differences)} of {count}:\n" + "\n".join(differences[:40])
     return count
-
-
-def is_equivalent_response(expected: NormalizedResponse, actual: NormalizedResponse) -> bool:
-    """Return whether two responses are equal, ignoring the wording of JSON parse errors."""
-    if is_malformed(expected) and actual.body and isinstance(actual.body[0], dict):
-        return (actual.status, actual.headers, actual.body[0]["code"]) == (
-            expected.status,
-            expected.headers,
-            3,
-        )
-    return actual == expected
 
 
 def test_every_path_matches_etcd(clients: tuple[GatewayClient, GatewayClient]) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from harness.gateway_requests import VALUES_BY_TYPE
 from kvorum._common import errors
 from kvorum._member.api.gateway import incremental_decode
 from kvorum._member.api.gateway.incremental_decode import (
@@ -20,7 +21,6 @@ from kvorum._member.api.gateway.incremental_decode import (
 )
 from kvorum._member.api.gateway.jsonpb import JsonError
 from kvorum._wire.pb import etcdserverpb as pb
-from tests.integration.member.api.gateway.differential_requests import VALUES_BY_TYPE
 
 LIMITS = RequestLimits(message_bytes=10_000_000, json_bytes=80_000_000, txn_ops=10_000)
 PADDING = b" " * (MAX_SHORT_TEXT_CHARS + 1)

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import grpc
 
+from harness.auth_requests import PASSWORD, USER_PERMISSIONS, USERS, RequestWithCaller
 from harness.certificates import CertificateAuthority
 from harness.grpc_client import GrpcClient, RpcResult
 from harness.member_process import MemberFactory, MemberProcess
@@ -18,7 +19,6 @@ from kvorum._member.api.method_table import METHODS, StreamingKind
 from kvorum._wire.bolt.reader import BoltFile
 from kvorum._wire.pb import authpb
 from kvorum._wire.pb import etcdserverpb as pb
-from tests.e2e.auth.request_generator import PASSWORD, USER_PERMISSIONS, USERS, RequestWithCaller
 
 SERVER_FLAGS: Final = ["--bcrypt-cost=4", "--unsafe-no-fsync", "--log-level=error"]
 _AUTH_PREFIX: Final = "/etcdserverpb.Auth/"

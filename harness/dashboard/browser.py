@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime
 from email.utils import format_datetime
@@ -15,9 +15,9 @@ from typing import Any, Final
 
 from playwright.sync_api import Browser, Error, Locator, Page, Route, expect, sync_playwright
 
+from harness.dashboard.fake_api import HEALTHY_TIME, FakeResponses
 from harness.preload_library import build_preload_library
 from harness.user_project import ROOT
-from tests.e2e.ui.fake_responses import HEALTHY_TIME, Json
 
 CHROMIUM_PATH: Final = shutil.which("chromium-headless-shell")
 """The path to Chromium's headless shell. Loading a page in it is half as expensive as in the full
@@ -32,10 +32,6 @@ VIEWPORT_HEIGHT: Final = 900
 DARK_FIRST: Final = ("dark", "light")
 TIMEOUT_MS: Final = 60_000
 """Timeout for all Playwright waits. It is generous, because the machine may be busy."""
-
-FakeResponses = dict[str, Json | Callable[[Json], Json] | tuple[int, str]]
-"""Maps each API method to one of three things: a fixed response, a function that builds a response
-from the request, or an (error code, message) pair."""
 
 
 @contextmanager

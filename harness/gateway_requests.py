@@ -306,3 +306,14 @@ def _mask_variable_fields(value: Any) -> Any:
 def is_malformed(response: NormalizedResponse) -> bool:
     """Return whether a response is one of etcd's errors for malformed JSON."""
     return bool(response.body) and response.body[0] == MALFORMED
+
+
+def is_equivalent_response(expected: NormalizedResponse, actual: NormalizedResponse) -> bool:
+    """Return whether two responses are equal, ignoring the wording of JSON parse errors."""
+    if is_malformed(expected) and actual.body and isinstance(actual.body[0], dict):
+        return (actual.status, actual.headers, actual.body[0]["code"]) == (
+            expected.status,
+            expected.headers,
+            3,
+        )
+    return actual == expected
