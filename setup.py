@@ -31,34 +31,6 @@ from setuptools.command.build_py import build_py
 ROOT = Path(__file__).resolve().parent
 PACKAGE_DIR = ROOT / "src" / "kvorum"
 
-SERVER_REQUIREMENTS = [
-    "bcrypt>=4.0",
-    "caio>=0.11.2,<0.13; sys_platform == 'linux'",
-    "cryptography>=42",
-    "dnspython>=2.4",
-    "google-crc32c>=1.6",  # the wheel of 1.5 for Python 3.11 falls back to pure Python
-    "httptools>=0.6.4",  # 0.6.2 still accepts folded headers
-    "lmdb>=3.0",
-    "lz4>=4.3",
-    "protobuf>=4.25",  # the client also works with older versions
-    "PyJWT>=2.11",  # older versions accept a key with the wrong curve
-    "PyYAML>=6.0",
-    "rich>=13.7",
-    "sortedcontainers>=2.4",
-    # Older versions close a socket twice if connecting is canceled.
-    "uvloop>=0.23; sys_platform != 'win32'",
-    "wsproto>=1.3,<2",
-]
-
-EXTRAS = {
-    "server": SERVER_REQUIREMENTS,
-    "backup": [*SERVER_REQUIREMENTS, "obstore>=0.12", "pyrage>=1.2.1", "zstandard>=0.22"],
-    "celery": ["celery>=5.5,<5.8"],  # the broker relies on private names
-    "tracing": ["opentelemetry-exporter-otlp-proto-grpc>=1.27", "opentelemetry-sdk>=1.27"],
-    "typed": ["msgspec>=0.18"],
-}
-"""No extra may name Kvorum itself, because an installer could look for that name in an index."""
-
 COMPILED_MODULES = {
     "_cli/ctl": "quoted_bytes",
     "_common": "fair_queue key_ranges record_memory sorting step_timer",
@@ -191,7 +163,6 @@ def main() -> None:
     setup(
         ext_modules=_generate_extensions(),
         cmdclass=commands,
-        extras_require=EXTRAS,
         setup_requires=requirements,
     )
 

@@ -3,7 +3,6 @@ to install them."""
 
 from __future__ import annotations
 
-import ast
 import re
 import shutil
 import subprocess
@@ -22,6 +21,7 @@ from kvorum.server_install_check import SERVER_LIBRARIES
 from kvorum.version import VERSION
 
 ETCD3_DIR = ROOT / "packages" / "etcd3"
+EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
 INSTALL_HINT = "install Kvorum with the extra `server`. In its clone, run: pip install '.[server]'"
 MISSING_LIBRARY = (
     "needs the Kvorum server, but its library bcrypt is missing."
@@ -43,10 +43,17 @@ def test_client_imports_no_library_of_the_server() -> None:
 def test_check_covers_every_library_of_the_server() -> None:
     names = packages_distributions()
     checked = {canonicalize_name(name) for module in SERVER_LIBRARIES for name in names[module]}
-    setup = (ROOT / "setup.py").read_text()
-    [listed] = re.findall(r"(?ms)^SERVER_REQUIREMENTS = (.*?^\])", setup)
-    required = {canonicalize_name(Requirement(line).name) for line in ast.literal_eval(listed)}
+    required = {canonicalize_name(Requirement(line).name) for line in EXTRAS["server"]}
     assert checked == required - {"caio", "protobuf"}  # caio is only for Linux
+
+
+def test_backup_extra_includes_the_server() -> None:
+    assert set(EXTRAS["backup"]) > set(EXTRAS["server"])
+
+
+def test_no_extra_names_kvorum() -> None:
+    names = {Requirement(line).name for lines in EXTRAS.values() for line in lines}
+    assert "kvorum" not in map(canonicalize_name, names)
 
 
 def test_wheels_are_built_with_the_locked_versions() -> None:
