@@ -7,13 +7,13 @@ after its own writes, so no process needs a thread, and eviction keeps up with a
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from collections.abc import Sequence
 from math import ceil, inf
 from time import monotonic
 from typing import Final
 
+from kvorum._common.per_process import PerProcess
 from kvorum._toolkit.cache_eviction import Describe, Round, choose_cutoff
 from kvorum._toolkit.cache_space import SAMPLES_PER_QUOTA, Footprint, Kind, Sample, read_sample
 from kvorum._toolkit.space import plan_usage
@@ -49,7 +49,7 @@ class _Evictor:
     Any thread counts writes, because a lost update only makes the estimate less exact."""
 
     def __init__(self) -> None:
-        self.pid, self.lock = os.getpid(), threading.Lock()
+        self.lock = threading.Lock()
         self.stale_at = -inf
         self._sample = Sample(0, None, [])
         self._bytes = dict.fromkeys(Kind, 0)
@@ -126,7 +126,7 @@ class Budget:
     """The cache's share, as the threads of one client see it."""
 
     def __init__(self) -> None:
-        self._evictor = _Evictor()
+        self._evictor = PerProcess(_Evictor)  # at a fork, a thread may hold its lock
         self._warned_at: dict[str, float] = {}
 
     def settle(
@@ -141,8 +141,7 @@ class Budget:
 
         This waits for no other thread. It only logs errors, because the write has its outcome.
         """
-        if (evictor := self._evictor).pid != os.getpid():  # at a fork, a thread may hold its lock
-            evictor = self._evictor = _Evictor()
+        evictor = self._evictor()
         if revision is None:
             self.report_drop()
         for footprint in footprints:
@@ -157,7 +156,7 @@ class Budget:
 
     def forget(self) -> None:
         """Measure again at the next write, because entries were deleted."""
-        self._evictor.stale_at = -inf
+        self._evictor().stale_at = -inf
 
     def report_drop(self) -> None:
         self._warn(_DROP_MESSAGE)

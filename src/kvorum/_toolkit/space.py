@@ -15,7 +15,6 @@ changed. With Kvorum, each such write changes it. This module is not public.
 
 from __future__ import annotations
 
-import os
 import threading
 from collections import deque
 from enum import Enum, auto
@@ -24,6 +23,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from kvorum._common.per_process import PerProcess
 from kvorum._wire.pb import etcdserverpb as pb
 from kvorum.client.backoff import log
 from kvorum.client.errors import AccessDenied, Error, QuotaExceeded
@@ -148,7 +148,6 @@ class Gauge:
     """The latest reading, and what this process has written that it may not include."""
 
     def __init__(self) -> None:
-        self.pid = os.getpid()
         self.usage = Usage(0, 0, -inf)
         self.skipped_until: dict[Endpoint, float] = {}
         self._lock = threading.RLock()
@@ -192,13 +191,14 @@ class Gauge:
             self._since_change += size
 
 
-_gauges: Final[WeakKeyDictionary[object, Gauge]] = WeakKeyDictionary()
+_gauges: Final[PerProcess[WeakKeyDictionary[object, Gauge]]] = PerProcess(WeakKeyDictionary)
+"""A child starts with none, because at a fork, another thread may hold a gauge's lock."""
 
 
 def _get_gauge(view: SessionWithOptions) -> Gauge:
-    gauge = _gauges.get(view.session)
-    if gauge is None or gauge.pid != os.getpid():  # at a fork, another thread may hold its lock
-        gauge = _gauges[view.session] = Gauge()
+    gauges = _gauges()
+    if (gauge := gauges.get(view.session)) is None:
+        gauge = gauges[view.session] = Gauge()
     return gauge
 
 

@@ -157,7 +157,7 @@ def test_forked_process_evicts(member: MemberProcess, machine: Machine) -> None:
     """Another thread is evicting at the time of the fork."""
     script = """
 cache.set("first", bytes(10_000))
-cache._store._budget._evictor.lock.acquire()
+cache._store._budget._evictor().lock.acquire()
 if pid := os.fork():
     os.waitpid(pid, 0)
     print(cache.has_key("first"), cache.has_key(15))

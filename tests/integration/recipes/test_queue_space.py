@@ -11,6 +11,7 @@ import pytest
 
 from harness.polling import HANG_SECONDS, wait_for
 from kvorum import Client, QuotaExceeded, WaitTimeout
+from kvorum._common.per_process import PerProcess
 from kvorum._toolkit import space
 from kvorum._toolkit.job_queue import room
 from kvorum.recipes import Queue
@@ -94,7 +95,7 @@ def test_producers_stop_before_workers(
 ) -> None:
     queue, done = Queue(db, "mails"), []
     queue.put_many([bytes(JOB_BYTES)] * 2)
-    monkeypatch.setattr(space, "_gauges", {})
+    monkeypatch.setattr(space, "_gauges", PerProcess(dict))
     monkeypatch.setattr(
         space, "_parse_usage", lambda *more: space.Usage(int(used * QUOTA), QUOTA, more[-1])
     )
