@@ -2,7 +2,8 @@
 
 You can import the commonly used names of ``kvorum.client`` from here. ``kvorum.embed`` runs a
 member inside your application. Both are loaded when you first use them, so that the command line
-starts quickly.
+starts quickly. The other public packages are ``kvorum.recipes``, ``kvorum.integrations`` and
+``kvorum.testing``. Packages whose names start with an underscore can change in any release.
 
 The rest of this text lists what differs from CPython 3.11 on Linux and x86-64.
 

@@ -28,6 +28,8 @@ same URL with ``kvorumctl member update``.
 
 All of this needs the ``server`` extra. Without it, using any name of this module raises
 ImportError.
+
+This package is only the application's side. The members themselves are in `kvorum._hosting`.
 """
 
 from __future__ import annotations
