@@ -22,6 +22,7 @@ from kvorum._cli.framework.runner import (
     HELP_COMMAND,
     KEY_FLAGS,
     VERSION_COMMAND,
+    VERSION_FLAG,
 )
 
 _KEY_COMPLETER: Final = ".ctl.key_completion:complete_keys"
@@ -697,6 +698,8 @@ _OTHER_COMMANDS: Final = (
 ROOT_COMMAND: Final = Command(
     "kvorumctl",
     "A command line client for Kvorum and etcd.",
+    "",
+    VERSION_FLAG,
     shared_flags=GLOBAL_FLAGS,
     commands=(
         *set_help_section("Keys and values", *_KEY_COMMANDS),

@@ -80,6 +80,8 @@ def _dispatch_command(tool: Command, args: list[str], run: Callable[[Invocation]
 
         return print_completions(tool, args[1:])
     invocation = parse_command_line(tool, args)
+    if invocation.explicit_flags.get("version") and VERSION_FLAG in invocation.command.flags:
+        return run_version(invocation)
     if invocation.explicit_flags.get("help") or not invocation.command.run:
         return print_help(invocation.path)
     try:
@@ -165,6 +167,8 @@ COMPLETION_COMMAND = Command(
     complete=".framework.shell_completion:complete_shell_names",
 )
 VERSION_COMMAND = Command("version", "Show the version", ".framework.runner:run_version")
+VERSION_FLAG = Flag("version", BOOL, "show the version")
+"""etcd's tools only have the command, but the server only has the flag, so people try both."""
 
 
 def _exit_with_signal(name: str) -> NoReturn:

@@ -145,6 +145,8 @@ UPGRADE_COMMAND: Final = Command(
 ROOT_COMMAND: Final = Command(
     "kvorumutl",
     "Work on backups and data directories of etcd and of Kvorum.",
+    "",
+    runner.VERSION_FLAG,
     shared_flags=[
         Flag(
             "write-out",
