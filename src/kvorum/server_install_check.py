@@ -18,6 +18,12 @@ _PACKAGE_DIR: Final = os.path.dirname(os.path.abspath(__file__))
 _INSTALL_HINT: Final = (
     "install Kvorum with the extra `server`. In its clone, run: pip install '.[server]'"
 )
+# Both distributions own many of the same files, so removing one of them damages the other.
+_LEFTOVER_HINT: Final = (
+    "In a uv project, run `uv remove --frozen kvorum-server` if pyproject.toml lists it, and then"
+    " `uv sync --reinstall-package kvorum`. With pip, run `pip uninstall kvorum-server kvorum`,"
+    f" then {_INSTALL_HINT}"
+)
 
 
 def is_server_from_wheel() -> bool:
@@ -37,10 +43,7 @@ def require_server_installed(feature: str) -> None:
     if sys.platform == "win32":
         problem = "which does not run on Windows. Use WSL or a container."
     elif has_leftover_server():
-        problem = (
-            "whose files are mixed with those of an earlier version. Run `pip uninstall"
-            f" kvorum-server kvorum`, then {_INSTALL_HINT}"
-        )
+        problem = f"whose files are mixed with those of an earlier version. {_LEFTOVER_HINT}"
     elif missing := next((name for name in SERVER_LIBRARIES if not _is_installed(name)), None):
         problem = f"but its library {missing} is missing. To get all of them, {_INSTALL_HINT}"
     else:

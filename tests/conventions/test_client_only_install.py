@@ -147,4 +147,5 @@ def test_files_of_separate_server_are_never_loaded(tmp_path: Path) -> None:
     (package / "_common" / "key_ranges.so").write_text("compiled from other sources")
     script = "import kvorum.client, kvorum.entry_points; kvorum.entry_points.kvorum()"
     output = run_failing_python(tmp_path, "-c", script)
-    assert output.endswith(f"Run `pip uninstall kvorum-server kvorum`, then {INSTALL_HINT}\n")
+    assert "`uv sync --reinstall-package kvorum`" in output
+    assert output.endswith(f"run `pip uninstall kvorum-server kvorum`, then {INSTALL_HINT}\n")
