@@ -377,6 +377,7 @@ _CLUSTER_COMMANDS: Final = (
         "doctor",
         "Diagnose the cluster and suggest fixes; exits with 1 for warnings and 2 for failures",
         ".ctl.doctor.command:run_doctor",
+        Flag("release", STRING, "fail unless every member runs this version of Kvorum"),
     ),
     Command(
         "downgrade",

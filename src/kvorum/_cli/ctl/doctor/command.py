@@ -17,6 +17,11 @@ from kvorum._cli.ctl.doctor.command_target import add_target_to_commands
 from kvorum._cli.ctl.doctor.diagnosis_collector import EXIT_UNKNOWN, collect_diagnosis
 from kvorum._cli.ctl.doctor.local_member_files import add_local_exit_reports, add_wait_reason
 from kvorum._cli.ctl.doctor.public_secret import add_secret_problem
+from kvorum._cli.ctl.doctor.releases import (
+    check_expected_release,
+    check_own_release,
+    describe_releases,
+)
 from kvorum._cli.ctl.insight_client import format_short_time, message_to_dict
 from kvorum._cli.ctl.local_member_defaults import OTHER_MEMBERS_KEY
 from kvorum._cli.ctl.printer import check_output_format, print_json, write_stdout
@@ -26,6 +31,7 @@ from kvorum._common.stdio import escape_for_terminal
 from kvorum._hosting.provisioning.member_dir import find_local_member_dir
 from kvorum._hosting.provisioning.wait_reasons import load_wait_reason
 from kvorum._wire.pb import insightpb as pb
+from kvorum.version import VERSION
 
 # Monitoring programs such as Nagios expect these codes.
 EXIT_HEALTHY: Final = 0
@@ -33,7 +39,7 @@ EXIT_HEALTHY: Final = 0
 EXIT_WARNING: Final = 1
 """Warning: the cluster may fail soon, could not survive another failure, or has a stuck queue."""
 EXIT_FAILING: Final = 2
-"""Something has failed, or no member responds."""
+"""Something has failed, no member responds, or the check of ``--release`` has failed."""
 
 _SEVERITY_LABELS: Final = {
     pb.SOUND: "ok",
@@ -50,6 +56,7 @@ _LABEL_WIDTH: Final = 9
 def run_doctor(invocation: Invocation) -> int:
     require_args(invocation, 0, 0, "doctor command accepts no arguments")
     output_format = check_output_format(invocation, OUTPUT_FORMATS)
+    expected_release = _get_expected_release(invocation)
     is_local = OTHER_MEMBERS_KEY in invocation.explicit_flags
     wait_reason = load_wait_reason(find_local_member_dir(os.environ)) if is_local else ""
     try:
@@ -62,12 +69,26 @@ def run_doctor(invocation: Invocation) -> int:
     add_wait_reason(response, wait_reason)
     if is_local:
         add_secret_problem(response, find_local_member_dir(os.environ))
+    if expected_release:
+        check_expected_release(response, expected_release)
+    elif is_local:
+        check_own_release(response)
     add_target_to_commands(response, invocation, os.environ)
     if output_format == "json":
         print_json(message_to_dict(response))
     else:
         _print_lines(map(escape_for_terminal, format_diagnosis(response)))
     return compute_exit_code(response)
+
+
+def _get_expected_release(invocation: Invocation) -> str:
+    version: str = invocation["release"]
+    # An unset variable in a script must not turn the check off.
+    if "release" in invocation.explicit_flags and not version[:1].isdigit():
+        raise CommandError(
+            f'--release needs a version such as {VERSION}, not "{version}"', EXIT_UNKNOWN
+        )
+    return version
 
 
 def _print_lines(lines: Iterator[str]) -> None:
@@ -112,6 +133,9 @@ def format_diagnosis(response: pb.DiagnoseResponse) -> Iterator[str]:
         detail = f": {fact.detail}" if fact.detail else ""
         label = _SEVERITY_LABELS[_get_effective_severity(fact)]
         yield f"{label:<{_LABEL_WIDTH}}{fact.answer}{detail}".rstrip(".")
+    if any(member.release for member in response.members):
+        releases = describe_releases(response.members)
+        yield f"{_SEVERITY_LABELS[pb.NOTE]:<{_LABEL_WIDTH}}Release: {releases}"
     yield ""
     is_healthy = compute_exit_code(response) == EXIT_HEALTHY
     # A certificate that is valid for months only distracts from a problem that exists now.

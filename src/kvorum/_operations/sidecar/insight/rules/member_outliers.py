@@ -240,10 +240,14 @@ def check_uncompiled_members(cluster: ClusterState) -> Iterator[pb.Finding]:
 def check_version_mismatch(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report members that run a different release than the others."""
     releases = {
-        member.name: _format_release(member)
+        member.name: format_release(member)
         for member in cluster.responsive_members
         if member.release
     }
+    if any(member.release == "etcd" for member in cluster.responsive_members):
+        # When `doctor` asks an etcd member, it recognizes Kvorum's members, but not their release.
+        for member in cluster.reporting_members:
+            releases.setdefault(member.name, "kvorum")
     if len(set(releases.values())) < 2:
         return
     counts = Counter(releases.values())
@@ -263,6 +267,6 @@ def check_version_mismatch(cluster: ClusterState) -> Iterator[pb.Finding]:
             )
 
 
-def _format_release(member: pb.MemberReport) -> str:
+def format_release(member: pb.MemberReport) -> str:
     """Return a release such as ``kvorum 0.9.2``. For etcd, ``release`` has no version number."""
     return f"etcd {member.version}" if member.release == "etcd" else member.release

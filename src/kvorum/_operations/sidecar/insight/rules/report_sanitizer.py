@@ -29,6 +29,8 @@ def sanitize_member_report(report: pb.MemberReport) -> pb.MemberReport:
     """Sanitize a report that has come from another process, in place, and return it."""
     if not is_safe_name(report.name):
         report.name = f"{report.id:x}"
+    if not is_safe_name(report.release + report.version):
+        report.release = report.version = ""
     report.data_dir = _sanitize_path(report.data_dir)
     report.wal_dir = _sanitize_path(report.wal_dir)
     former_members = report.integrity.former_members
