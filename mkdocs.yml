@@ -37,6 +37,7 @@ nav:
       - operations/monitoring.md
       - operations/troubleshooting.md
       - operations/upgrades.md
+      - operations/older-releases.md
       - operations/proxies.md
       - operations/kvorumctl.md
   - Evaluate:

@@ -30,6 +30,7 @@ TESTED_ELSEWHERE: Final = {
     "instances.md": "the commands for Kubernetes are covered by tests/suites/kubelet",
     "kvorumctl.md": "tests/integration/cli/ctl covers it",
     "monitoring.md": "covered by tests/e2e/docs/test_operating_guide.py",
+    "older-releases.md": "its commands need the releases that it describes",
     "redis.md": "covered by tests/e2e/celery/test_move_from_redis.py",
     "setup.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "troubleshooting.md": "covered by tests/e2e/docs/test_operating_guide.py",

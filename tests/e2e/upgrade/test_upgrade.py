@@ -255,7 +255,6 @@ def test_pip_upgrades_and_downgrades_in_place(
     run_command(sys.executable, "-m", "venv", "--without-pip", installation.venv)
     installation.install(old)
     for release in (new, old):
-        installation.run_pip("uninstall", "--yes", "kvorum", "kvorum-server")
         installation.install(release)
         assert installation.read_installed_files() == release.read_installed_files()
         assert release.version in run_command(installation.server_binary, "--version")
