@@ -29,6 +29,8 @@ def render() -> Iterator[str]:
         yield f"## {tool.name}"
         yield "All commands accept these flags:"
         yield format_list(_describe_flags(tool.shared_flags))
+        yield "Without a command, it accepts:"
+        yield format_list(_describe_flags(tool.flags))
         for command in tool.commands:
             yield from _render_command(tool.name, command)
     yield "## Flags for reading backups"
