@@ -82,7 +82,7 @@ def test_doctor_and_backup_reports_are_escaped(
         args = explicit_flags = ()
 
     for run_command in (command.run_doctor, backup_commands.run_backup_list):
-        run_command(FakeInvocation({"write-out": "simple"}))
+        run_command(FakeInvocation({"write-out": "simple", "release": ""}))
         printed = capsys.readouterr().out
         assert "fake line" in printed
         assert all(line.replace("\xa0", " ").isprintable() for line in printed.split("\n"))
