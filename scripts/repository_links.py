@@ -13,8 +13,9 @@ from markdown.preprocessors import Preprocessor
 
 PRIORITY: Final = 20
 """Runs after files are included (32) and code blocks are set aside (25)."""
-SOURCE_LINE: Final = re.compile(r"Source: \[[^]]+\]\(\.\./\.\./[^)]+\)")
-"""Stands beside each include and API reference. The site shows their content instead."""
+SOURCE_LINK: Final = re.compile(r"^Source: \[[^]]+\]\(\.\./\.\./[^)]+\)\n(\n(>.*\n)+)?", re.M)
+"""Follows each include, and with a quoted docstring each API reference. The site shows their
+content instead."""
 FILE_LINK: Final = re.compile(r"\[([^]]+)\]\(\.\./\.\./[^)]+\)")
 
 
@@ -25,4 +26,5 @@ class RepositoryLinkExtension(Extension):
 
 class _LinkRewriter(Preprocessor):
     def run(self, lines: list[str]) -> list[str]:
-        return [FILE_LINK.sub(r"\1", line) for line in lines if not SOURCE_LINE.fullmatch(line)]
+        text = SOURCE_LINK.sub("", "\n".join(lines))
+        return [FILE_LINK.sub(r"\1", line) for line in text.split("\n")]

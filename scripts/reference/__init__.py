@@ -1,13 +1,14 @@
 """``make generate``: generate the lists in docs/reference from the code.
 
-The introduction of each page is written by hand. Everything below `MARKER` is replaced.
+The introduction of each page is written by hand. Everything below `MARKER` is replaced. The pages
+of the Python API have no marker: `docstrings` fills them in.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from scripts.reference import commands, errors, exit_codes, flags, metrics
+from scripts.reference import commands, docstrings, errors, exit_codes, flags, metrics
 from scripts.reference.common import ROOT
 
 PAGES_DIR: Final = ROOT / "docs" / "reference"
@@ -20,8 +21,13 @@ RENDERERS: Final = {
     "exit-codes.md": exit_codes.render,
 }
 """Each function yields the Markdown blocks of its page."""
+API_PAGES: Final = ("client.md", "async.md", "data.md", "recipes.md", "embed.md", "testing.md")
+PAGES: Final = (*RENDERERS, *API_PAGES)
 
 
 def render_page(name: str) -> str:
-    introduction, _ = (PAGES_DIR / name).read_text().split(MARKER)
+    page = (PAGES_DIR / name).read_text()
+    if name in API_PAGES:
+        return docstrings.fill_directives(page)
+    introduction, _ = page.split(MARKER)
     return introduction + "\n\n".join([MARKER, *RENDERERS[name]()]) + "\n"

@@ -12,7 +12,7 @@ import pytest
 
 from kvorum import client
 from kvorum._cli.server.main import COMMANDS
-from scripts.reference import MARKER, PAGES_DIR, RENDERERS, render_page
+from scripts.reference import MARKER, PAGES, PAGES_DIR, render_page
 from scripts.reference.common import SOURCE_DIR
 
 
@@ -27,7 +27,7 @@ def find_on_page(page: str, pattern: str) -> list[str]:
     return re.findall(pattern, (PAGES_DIR / page).read_text(), re.MULTILINE)
 
 
-@pytest.mark.parametrize("page", RENDERERS)
+@pytest.mark.parametrize("page", PAGES)
 def test_page_is_up_to_date(page: str) -> None:
     lines = (PAGES_DIR / page).read_text().splitlines()
     assert lines == render_page(page).splitlines(), "run `make generate`"
