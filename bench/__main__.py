@@ -24,6 +24,7 @@ from bench import (
     local_store,
     report,
     request_kinds,
+    run_series,
 )
 from bench.cluster import CLUSTER_FLAGS
 from bench.cprofile_workload import profile_workload
@@ -96,6 +97,7 @@ def build_parser() -> argparse.ArgumentParser:
     add("--celery", action="store_true", help="compare Celery on embed.local with Celery on Redis")
     add("--cache", action="store_true", help="compare Django's cache on Kvorum, Redis and SQLite")
     add("--local", action="store_true", help="compare embed.local with Redis and SQLite")
+    add("--no-jobs", action="store_true", help="with --local: omit the queues, which take minutes")
     add("--cluster", action="store_true", help="measure the failover of three members")
     add("--everyday", action="store_true", help="measure the cost of a member at ordinary rates")
     add("--indexed", action="store_true", help="send headers through the HPACK table")
@@ -311,16 +313,19 @@ def write_json_report(options: argparse.Namespace, document: dict[str, Any]) -> 
 
 def compare_local_stores(options: argparse.Namespace) -> int:
     modules = {"celery": celery_tasks, "cache": django_cache, "local": local_store}
-    name, module = next(item for item in modules.items() if getattr(options, item[0]))
+    module = next(module for name, module in modules.items() if getattr(options, name))
     root = create_data_root(options.data_root)
     try:
         rounds = options.rounds or (1 if options.quick else 5)
-        context = collect_run_context(options, [], root, {"rounds": rounds})
-        results = module.compare(root, rounds)
+        context = run_series.collect_context(root, {"rounds": rounds})
+        if module is local_store:
+            results = local_store.compare(root, rounds, with_jobs=not options.no_jobs)
+        else:
+            results = module.compare(root, rounds)
     finally:
         shutil.rmtree(root, ignore_errors=True)
     print(module.format_results(results))
-    write_json_report(options, context | {"flags": [], name: results})
+    write_json_report(options, {"context": context, "figures": results})
     return 0
 
 

@@ -2,9 +2,9 @@
 Redis that syncs every write. Also the size of a store under a steady load.
 
 ``python -m bench --celery`` measures 1 and 8 workers, with a backlog of 1,000 tasks and with one
-task at a time. ``python -m bench.celery_tasks DIRECTORY 60`` runs 20 tasks per second for 60
-minutes, and prints the size of the store. A further number keeps results and history for only that
-many minutes.
+task at a time. A backlog's rate covers sending the tasks, running them and reading their results.
+``python -m bench.celery_tasks DIRECTORY 60`` runs 20 tasks per second for 60 minutes, and prints
+the size of the store. A further number keeps results and history for only that many minutes.
 """
 
 from __future__ import annotations
@@ -99,12 +99,19 @@ def compare(root: Path, rounds: int) -> Results:
             for index, store in enumerate(list(_SETUP)[:: -1 if number % 2 else 1]):
                 directory = root / f"{number}-{workers}-{index}"
                 with _run_application(store, directory, workers) as (run_tasks, pids):
-                    for name, (count, interval) in _WORKLOADS.items():
-                        before = read_cpu_seconds(pids)
-                        run_tasks(count, interval)
-                        cost = 1000 * (read_cpu_seconds(pids) - before) / count
-                        results[store][f"{name}, {workers}"].append(cost)
+                    for name, value in _measure(run_tasks, pids, workers):
+                        results[store][name].append(value)
     return results
+
+
+def _measure(run_tasks: Any, pids: set[int], workers: int) -> Iterator[tuple[str, float]]:
+    for name, (count, interval) in _WORKLOADS.items():
+        before, started_at = read_cpu_seconds(pids), time.monotonic()
+        run_tasks(count, interval)
+        seconds = time.monotonic() - started_at
+        yield f"{name}, {workers}", 1000 * (read_cpu_seconds(pids) - before) / count
+        if not interval:
+            yield f"{name}, {workers}, per second", count / seconds
 
 
 def format_results(results: Results) -> str:

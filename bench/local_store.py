@@ -8,7 +8,8 @@ In each round, every store gets a new directory, and all of them sync every writ
   is an ``flock``, as in the package filelock. The get of ``embed.local`` needs no request, because
   it reads from shared memory.
 - job: the CPU time of an empty job in all processes, for `Queue` and for RQ without forks: in a
-  backlog with 1 or 16 workers, and one at a time with 1 or 32 idle workers.
+  backlog with 1 or 16 workers, and one at a time with 1 or 32 idle workers. ``--no-jobs``
+  omits these.
 - memory, disk: the PSS of the server's processes, and the allocated size of its files, after those
   calls.
 """
@@ -107,7 +108,7 @@ _RATIOS: Final = (
 )
 
 
-def compare(root: Path, rounds: int) -> Results:
+def compare(root: Path, rounds: int, *, with_jobs: bool) -> Results:
     if not shutil.which("redis-server"):
         raise SystemExit("--local needs redis-server")
     results: Results = {store: defaultdict(list) for store in _PROGRAMS}
@@ -116,12 +117,12 @@ def compare(root: Path, rounds: int) -> Results:
             (directory := root / f"{store}-{number}".replace(" ", "-")).joinpath("data").mkdir(
                 parents=True
             )
-            for name, value in _measure(store, directory).items():
+            for name, value in _measure(store, directory, with_jobs=with_jobs).items():
                 results[store][name].append(value)
     return results
 
 
-def _measure(store: str, directory: Path) -> dict[str, float]:
+def _measure(store: str, directory: Path, *, with_jobs: bool) -> dict[str, float]:
     address = f"127.0.0.1:{free_port()}"
 
     def run_script() -> float:
@@ -146,7 +147,8 @@ def _measure(store: str, directory: Path) -> dict[str, float]:
             files = (directory / "data").rglob("*")
             figures["disk, MB"] = sum(path.lstat().st_blocks for path in files) * 512 / 1e6
             figures["contended, ms"] = _measure_contention(store, directory, address)
-        if program := {LOCAL: queue_workers.KVORUM, REDIS: queue_workers.RQ}.get(store):
+        program = {LOCAL: queue_workers.KVORUM, REDIS: queue_workers.RQ}.get(store)
+        if program and with_jobs:
             costs = queue_workers.measure(program, directory, server)
             figures |= {f"{_JOB} {name}": cost for name, cost in costs.items()}
     return figures
@@ -220,6 +222,7 @@ def format_results(results: Results) -> str:
         lines.append(f"{name.partition(',')[0]}: {LOCAL} / {other} = {ratio:.2f}")
     lines.append(f"lock / put = {medians[LOCAL]['lock, ms'] / medians[LOCAL]['put, ms']:.2f}")
     for many, one in ("backlog, 16", "backlog, 1"), ("32 idle", "1 idle"):
-        ratio = medians[LOCAL][f"{_JOB} {many}"] / medians[LOCAL][f"{_JOB} {one}"]
-        lines.append(f"job: {many} / {one} = {ratio:.2f}")
+        if f"{_JOB} {many}" in medians[LOCAL]:
+            ratio = medians[LOCAL][f"{_JOB} {many}"] / medians[LOCAL][f"{_JOB} {one}"]
+            lines.append(f"job: {many} / {one} = {ratio:.2f}")
     return "\n".join(lines)

@@ -8,6 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
+from scripts.local_store_results import render_local_store_blocks
 from scripts.markdown_blocks import format_table
 from scripts.python_results import (
     render_further_features,
@@ -112,6 +113,11 @@ def get_etcd_version(context: dict[str, Any]) -> str:
     return str(context["versions"].get("etcd", "")).removeprefix("etcd Version: ")
 
 
+def get_kvorum_version(context: dict[str, Any]) -> str:
+    (version,) = re.findall(r"Kvorum Version: ([^,\s]+)", context["versions"]["kvorum"])
+    return str(version)
+
+
 def get_processor(context: dict[str, Any]) -> str:
     """Return the processor's name without trademark signs and filler words."""
     return re.sub(r"\((R|TM)\)| (Processor|CPU|@)", "", context["processor"])
@@ -120,13 +126,15 @@ def get_processor(context: dict[str, Any]) -> str:
 def render_headline(reports: Reports) -> str:
     workloads = select_workloads(reports, "tool-")
     contexts = [reports[name]["context"] for name in THROUGHPUT_REPORTS]
-    machine = reports["etcd-benchmark"]["context"]["machine"]
+    context = reports["etcd-benchmark"]["context"]
     return (
         f"{render_python_headline(reports)}\n\n"
-        f"With etcd's own `benchmark` tool ({machine}), Kvorum has\n"
+        f"With etcd's own `benchmark` tool ({context['machine']}, {context['date']}),"
+        f" Kvorum {get_kvorum_version(context)} has\n"
         f"**{format_ratio_range(workloads, 'rate')} times the throughput** of"
         f" etcd {join_distinct(map(get_etcd_version, contexts))}, and needs"
-        f" **{format_ratio_range(workloads, 'anonymous_mib')} times the memory**.\n"
+        f" **{format_ratio_range(workloads, 'anonymous_mib')} times the memory**"
+        " without mapped files.\n"
         "With more cores, we expect etcd to be faster."
     )
 
@@ -136,7 +144,7 @@ def render_ordinary_rates(reports: Reports) -> str:
     return (
         "When idle or at ordinary rates, Kvorum needs"
         f" {format_ratio_range(everyday, 'member_percent')} times etcd's CPU time"
-        f" and {format_ratio_range(everyday, 'member_mib')} times its memory."
+        f" and {format_ratio_range(everyday, 'member_mib')} times its memory without mapped files."
     )
 
 
@@ -343,6 +351,7 @@ def render_performance_blocks(reports: Reports) -> dict[str, str]:
         "ordinary-rates": render_ordinary_rates(reports),
         "etcd-wins": render_etcd_wins(reports),
         **render_python_blocks(reports),
+        **render_local_store_blocks(reports),
     }
 
 

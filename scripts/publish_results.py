@@ -97,7 +97,7 @@ def build_column(results: Results, command: str, server: str) -> dict[str, str]:
     return {
         "result": f"[{verdict}](../results/{name}.json)",
         **counts,
-        "run": f"{result['date']}, `{result['commit']}`, {format_versions(result, server)}",
+        "run": f"{result['date']}, {format_versions(result, server)}",
     }
 
 
@@ -131,19 +131,27 @@ def render_injected_bugs(results: Results) -> str:
     )
 
 
+def describe_release(result: Result) -> str:
+    return f"{result['versions']['kvorum']}, on {result['date']}"
+
+
 def render_test_summary(results: Results) -> str:
     """Return the README's table of the results of other projects' tests."""
     suites, kubernetes = results["conformance-kvorum"], results["kubernetes-kvorum"]
-    rows = [[f"etcd's `{name}` suite", format_count(n)] for name, n in suites["counts"].items()]
+    rows = [
+        [f"etcd's `{name}` suite", format_count(counts), describe_release(suites)]
+        for name, counts in suites["counts"].items()
+    ]
     if not suites["passed"]:
-        rows.append(["etcd's suites as a whole", "**Failed**"])
+        rows.append(["etcd's suites as a whole", "**Failed**", describe_release(suites)])
     outcome = "**Failed**"
     if kubernetes["passed"]:
         template = "Passed, with {acknowledged writes:,} writes and {leader kills} killed leaders"
         outcome = template.format_map(kubernetes["counts"])
     version = kubernetes["versions"]["kubernetes"]
-    rows.append([f"A Kubernetes {version} control plane, without nodes", outcome])
-    return format_table(["Test", "Result"], rows)
+    label = f"A Kubernetes {version} control plane, without nodes"
+    rows.append([label, outcome, describe_release(kubernetes)])
+    return format_table(["Test", "Result", "Tested release"], rows)
 
 
 def render_files() -> dict[Path, str]:

@@ -72,6 +72,8 @@ def format_microseconds(time: float) -> str:
 def render_python_headline(reports: Reports) -> str:
     calls, reads = get_runs(reports, API), get_runs(reports, SHARED_READS)
     machines = " and ".join(sorted({run["context"]["machine"] for run in calls + reads}))
+    dates = sorted({run["context"]["date"] for run in calls + reads})
+    period = " to ".join(sorted({dates[0], dates[-1]}))
     counts = " and ".join(map(str, sorted({len(calls), len(reads)})))
     rows = [
         [
@@ -88,7 +90,7 @@ def render_python_headline(reports: Reports) -> str:
     table = format_table(["Kvorum's time ÷ Redis's", "in a loop", "after a pause"], rows, numeric=2)
     return (
         "This compares `embed.local` with redis-py and a Redis that syncs every write, on one"
-        f" machine ({machines}).\n"
+        f" machine ({machines}, {period}).\n"
         f"Each figure is the median of {counts} runs, with their range, and depends on the host."
         f"\n\n{table}\n\n"
         "The pause is 5 ms before the `get`, and 0.15 s before the others. The averages cover"

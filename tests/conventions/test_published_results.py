@@ -16,6 +16,7 @@ from scripts.benchmark_results import (
     render_failover,
 )
 from scripts.large_store_results import render_large_store_blocks, render_large_store_chart
+from scripts.local_store_results import render_local_store_blocks
 from scripts.publish_results import (
     PUBLISHED_DIR,
     copy_results,
@@ -48,6 +49,28 @@ def test_readme_shows_failed_run(name: str) -> None:
     results = load_results(PUBLISHED_DIR)
     results[name]["passed"] = False
     assert "**Failed**" in render_test_summary(results)
+
+
+def test_readme_says_which_release_was_tested() -> None:
+    results = load_results(PUBLISHED_DIR)
+    results["kubernetes-kvorum"] |= {
+        "date": "2000-01-01",
+        "versions": {"kvorum": "0.9", "kubernetes": "1"},
+    }
+    assert render_test_summary(results).endswith("| 0.9, on 2000-01-01 |")
+
+
+def test_figures_of_a_local_store_are_medians_with_their_conditions() -> None:
+    reports = load_results(PUBLISHED_DIR / "bench")
+    reports["local"]["figures"]["embed.local"]["memory, MiB"] = [40, 90, 50]
+    reports["local"]["context"] |= {"settings": {"rounds": 3}, "compiled": False}
+    text = render_local_store_blocks(reports)["local-store"]
+    assert "| The server's memory, MiB | 50 |" in text
+    assert "local.json): median of 3 rounds" in text
+    assert "**not compiled**" in text
+    del reports["celery"]
+    with pytest.raises(ValueError, match=r"celery\.json is missing"):
+        render_local_store_blocks(reports)
 
 
 def test_higher_ratio_is_a_win_only_for_throughput() -> None:

@@ -20,7 +20,7 @@ from scripts.python_results import (
 
 def make_run(*rows: tuple[str, str, float]) -> Run:
     return {
-        "context": {"machine": "Linux", "settings": {}},
+        "context": {"machine": "Linux", "date": "2000-01-01", "settings": {}},
         "rows": [
             {"group": group, "name": name, "kvorum_us": 100 * ratio, "ratio": ratio}
             for group, name, ratio in rows
@@ -42,6 +42,7 @@ def make_reports() -> Reports:
 
 def test_headline_is_the_median_of_each_runs_mean() -> None:
     text = render_python_headline(make_reports())
+    assert "(Linux, 2000-01-01)" in text
     assert "median of 3 runs" in text
     assert "| **0.050** (0.040 to 0.090) | **0.20** (0.20 to 0.20) |" in text
     assert "| **2.00** (1.00 to 3.00) | **5.00** (5.00 to 5.00) |" in text
