@@ -1,4 +1,4 @@
-"""Run the README's first example as it is written, in two processes."""
+"""Run the README's first example as it is written, in two processes and two directories."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ PROMPT: Final = b"This process has the lock. Press Enter to pass it on."
 
 
 @contextmanager
-def run_app(project: TempUserProject) -> Iterator[subprocess.Popen[bytes]]:
+def run_app(project: TempUserProject, cwd: Path) -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen(
-        [sys.executable, "app.py"],
-        cwd=project.directory,
+        [sys.executable, project.directory / "app.py"],
+        cwd=cwd,
         env=project.environment,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -57,9 +57,9 @@ def wait_until_both_want_lock(project: TempUserProject) -> None:
 def test_first_example_passes_lock_between_two_terminals(tmp_path: Path) -> None:
     project = TempUserProject(tmp_path)
     (project.directory / "app.py").write_text(extract_doc_examples(ROOT / "README.md")[0].text)
-    with run_app(project) as first:
+    with run_app(project, project.directory) as first:
         assert read_output(first) == PROMPT
-        with run_app(project) as second:
+        with run_app(project, tmp_path) as second:
             wait_until_both_want_lock(project)
             assert read_output(second, timeout=0) == b""
 
