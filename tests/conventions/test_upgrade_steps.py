@@ -16,7 +16,6 @@ OLDER_RELEASES = "docs/operations/older-releases.md"
 MAY_NAME_COMMITS = {
     OLDER_RELEASES: "these releases have no other names",
     "docs/reference/benchmarks.md": "a result belongs to the commit that was measured",
-    "docs/evaluate/how-kvorum-is-tested.md": "so do the results of etcd's and Kubernetes' suites",
 }
 COMMIT = re.compile(r"\b(?=[a-f]*\d)(?=\d*[a-f])(?:[0-9a-f]{8}|[0-9a-f]{40})\b|\b94551601\b")
 """A hash without a letter looks like any number, so the only such release is listed."""

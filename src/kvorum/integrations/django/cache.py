@@ -81,9 +81,10 @@ class KvorumCache(BaseCache):
     the same ``KEY_PREFIX``.
 
     Entries may take 23% of the store's quota, and beyond that, each write evicts the oldest writes.
-    Small entries (up to 1,800 bytes, and the throttles of Django REST framework and allauth) and
-    large ones (which include all cached pages and fragments) are each sure of half of that. While
-    the whole store with its history is 73% full, large writes are dropped, and from 78% small ones.
+    Small entries and large ones can each keep half of that share. Entries of up to 1,800 bytes are
+    small, and so are the throttles of Django REST framework and allauth. Cached pages and fragments
+    always count as large. While the whole store with its history is 73% full, large writes are
+    dropped, and from 78% small ones too.
 
     Any entry can be evicted, with any ``KEY_PREFIX`` or timeout, so use `Client.lock` for locks.
     Each prefix in ``LOCATION`` has its own 23%. A dropped `set` or `touch` deletes the key, `add`
