@@ -637,6 +637,11 @@ interface Event {
   id?: string;
 }
 
+interface EventGap {
+  name?: string;
+  before?: string;
+}
+
 interface EventsRequest {
   since?: string;
   until?: string;
@@ -651,6 +656,7 @@ interface EventsResponse {
   start?: string;
   more?: boolean;
   restricted?: boolean;
+  gaps?: (EventGap)[];
 }
 
 interface Evidence {
@@ -996,6 +1002,7 @@ interface Right {
 interface RightsRequest {
   prefix?: string;
   local?: boolean;
+  exact?: boolean;
 }
 
 interface RightsResponse {
@@ -1045,6 +1052,7 @@ interface SpaceResponse {
   largest?: (PrefixSize)[];
   users?: (UserSize)[];
   size?: string;
+  compacted?: string;
 }
 
 interface Step {

@@ -1299,6 +1299,7 @@ class EventsResponse(_message.Message):
     START_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     RESTRICTED_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
     start: _builtins.int
     """members keep events in memory, and no longer know earlier ones"""
     more: _builtins.bool
@@ -1313,6 +1314,10 @@ class EventsResponse(_message.Message):
 
     @_builtins.property
     def silent(self) -> _containers.RepeatedCompositeFieldContainer[Global___Silence]: ...
+    @_builtins.property
+    def gaps(self) -> _containers.RepeatedCompositeFieldContainer[Global___EventGap]:
+        """the members whose own events start later than `start`"""
+
     def __init__(
         self,
         *,
@@ -1322,16 +1327,41 @@ class EventsResponse(_message.Message):
         start: _builtins.int | None = ...,
         more: _builtins.bool = ...,
         restricted: _builtins.bool = ...,
+        gaps: _abc.Iterable[Global___EventGap] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_start", b"_start", "header", b"header", "start", b"start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_start", b"_start", "events", b"events", "header", b"header", "more", b"more", "restricted", b"restricted", "silent", b"silent", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_start", b"_start", "events", b"events", "gaps", b"gaps", "header", b"header", "more", b"more", "restricted", b"restricted", "silent", b"silent", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__start: _TypeAlias = _typing.Literal["start"]  # noqa: Y015
     _WhichOneofArgType__start: _TypeAlias = _typing.Literal["_start", b"_start"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__start) -> _WhichOneofReturnType__start | None: ...
 
 Global___EventsResponse: _TypeAlias = EventsResponse  # noqa: Y015
+
+@_typing.final
+class EventGap(_message.Message):
+    """Some events are recorded by one member alone, such as backups. It forgets them when it restarts."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    before: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        before: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EventGap: _TypeAlias = EventGap  # noqa: Y015
 
 @_typing.final
 class Event(_message.Message):
@@ -1790,6 +1820,7 @@ class SpaceResponse(_message.Message):
     LARGEST_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
+    COMPACTED_FIELD_NUMBER: _builtins.int
     live: _builtins.int
     """bytes of the newest version of each key"""
     history: _builtins.int
@@ -1810,6 +1841,8 @@ class SpaceResponse(_message.Message):
     """
     size: _builtins.int
     """bytes of the database file, to which the quota applies"""
+    compacted: _builtins.int
+    """The last compaction that has finished, and that live and history take into account."""
     @_builtins.property
     def header(self) -> _etcdserverpb_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1840,11 +1873,14 @@ class SpaceResponse(_message.Message):
         largest: _abc.Iterable[Global___PrefixSize] | None = ...,
         users: _abc.Iterable[Global___UserSize] | None = ...,
         size: _builtins.int = ...,
+        compacted: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_counted", b"_counted", "_full_in", b"_full_in", "_growth", b"_growth", "_since", b"_since", "counted", b"counted", "full_in", b"full_in", "growth", b"growth", "header", b"header", "since", b"since"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_compacted", b"_compacted", "_counted", b"_counted", "_full_in", b"_full_in", "_growth", b"_growth", "_since", b"_since", "compacted", b"compacted", "counted", b"counted", "full_in", b"full_in", "growth", b"growth", "header", b"header", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_counted", b"_counted", "_full_in", b"_full_in", "_growth", b"_growth", "_since", b"_since", "counted", b"counted", "estimated", b"estimated", "free", b"free", "full_in", b"full_in", "growth", b"growth", "header", b"header", "history", b"history", "largest", b"largest", "live", b"live", "prefixes", b"prefixes", "quota", b"quota", "retentions", b"retentions", "since", b"since", "size", b"size", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_compacted", b"_compacted", "_counted", b"_counted", "_full_in", b"_full_in", "_growth", b"_growth", "_since", b"_since", "compacted", b"compacted", "counted", b"counted", "estimated", b"estimated", "free", b"free", "full_in", b"full_in", "growth", b"growth", "header", b"header", "history", b"history", "largest", b"largest", "live", b"live", "prefixes", b"prefixes", "quota", b"quota", "retentions", b"retentions", "since", b"since", "size", b"size", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__compacted: _TypeAlias = _typing.Literal["compacted"]  # noqa: Y015
+    _WhichOneofArgType__compacted: _TypeAlias = _typing.Literal["_compacted", b"_compacted"]  # noqa: Y015
     _WhichOneofReturnType__counted: _TypeAlias = _typing.Literal["counted"]  # noqa: Y015
     _WhichOneofArgType__counted: _TypeAlias = _typing.Literal["_counted", b"_counted"]  # noqa: Y015
     _WhichOneofReturnType__full_in: _TypeAlias = _typing.Literal["full_in"]  # noqa: Y015
@@ -1853,6 +1889,8 @@ class SpaceResponse(_message.Message):
     _WhichOneofArgType__growth: _TypeAlias = _typing.Literal["_growth", b"_growth"]  # noqa: Y015
     _WhichOneofReturnType__since: _TypeAlias = _typing.Literal["since"]  # noqa: Y015
     _WhichOneofArgType__since: _TypeAlias = _typing.Literal["_since", b"_since"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__compacted) -> _WhichOneofReturnType__compacted | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__counted) -> _WhichOneofReturnType__counted | None: ...
     @_typing.overload
@@ -2343,7 +2381,7 @@ class HeldRequest(_message.Message):
     offset: _builtins.int
     """rows of each list to skip"""
     search: _builtins.bytes
-    """only rows whose name or first key contains this"""
+    """only rows whose name, first key or client's name contains this"""
     times: _builtins.bool
     """between members: all leases, with only their times"""
     @_builtins.property
@@ -3053,18 +3091,22 @@ class RightsRequest(_message.Message):
 
     PREFIX_FIELD_NUMBER: _builtins.int
     LOCAL_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
     prefix: _builtins.bytes
     local: _builtins.bool
     """only this member's knowledge of when users were last seen"""
+    exact: _builtins.bool
+    """only the key `prefix` itself, and not those that start with it"""
     def __init__(
         self,
         *,
         prefix: _builtins.bytes = ...,
         local: _builtins.bool = ...,
+        exact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["local", b"local", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "local", b"local", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -89,7 +89,8 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
         readers="prefix",
         root="user address",
     ),
-    "insightpb.EventsResponse": _FieldVisibility("header events silent start more restricted"),
+    "insightpb.EventsResponse": _FieldVisibility("header events silent start more restricted gaps"),
+    "insightpb.EventGap": _FieldVisibility("name before"),
     # Most events are visible only to root: see `handlers.events`.
     "insightpb.Event": _FieldVisibility(
         "time kind severity text member revision id", root="user prefix"
@@ -108,7 +109,8 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     ),
     "insightpb.Step": _FieldVisibility("name seconds"),
     "insightpb.SpaceResponse": _FieldVisibility(
-        "header live history free quota full_in growth counted retentions since estimated size",
+        "header live history free quota full_in growth counted retentions since estimated size"
+        " compacted",
         readers="prefixes largest",
         root="users",
     ),
