@@ -56,5 +56,9 @@ def _print_gaps(response: pb.EventsResponse, since: int) -> None:
     elif response.start > since:
         start = format_short_time(response.start)
         print_stderr(f"events before {start} are unknown: members keep them only in memory")
+    for gap in response.gaps:
+        if gap.before > since:
+            name, start = escape_for_terminal(gap.name), format_short_time(gap.before)
+            print_stderr(f"events of {name} before {start} may be missing, such as backups")
     if response.restricted:
         print_stderr("only root sees the events about keys, users and backups")

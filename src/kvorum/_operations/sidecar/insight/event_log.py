@@ -33,6 +33,7 @@ from kvorum._member.ipc.sidecar_messages import (
     ClusterEvent,
     ServerActivityReport,
 )
+from kvorum._operations.sidecar.insight.follower_contacts import FollowerContacts
 from kvorum._operations.sidecar.insight.sidecar_context import SidecarContext
 from kvorum._wire.pb import etcdserverpb as pb
 
@@ -129,6 +130,8 @@ class ClusterEventLog:
         self._leader = 0
         self._election = (0, 0.0)
         """The last term in which this member was elected, and when."""
+        self._followers: FollowerContacts | None = None
+        """Only while this member leads, because followers do not talk to each other."""
         self._leaderless_since: float | None = None
         self._is_outage_recorded = False
         self._recording_since: float | None = None
@@ -167,6 +170,7 @@ class ClusterEventLog:
             if handler is not None and event.outcome != OUTCOME_REJECTED:
                 handler(self, event)
         self._record_outage_if_due(report.time)
+        self._record_follower_contacts(report)
         self._is_already_logged = False
 
     def _get_member_name(self, member: int) -> str:
@@ -254,6 +258,7 @@ class ClusterEventLog:
     def _on_leader_changed(self, event: ClusterEvent) -> None:
         """Record that the leader has changed or been lost."""
         leader, term, is_self, _ = event.content
+        self._followers = FollowerContacts() if is_self else None
         if not leader:
             self._leaderless_since = self._leaderless_since or event.time
             return
@@ -301,6 +306,25 @@ class ClusterEventLog:
             self._is_outage_recorded = False
             text = f"{name} is in contact with a majority again, after {now - since:,.0f} s"
             self.record(ClusterEventRecord(now, text, f"outage {name} {now}", member=name))
+
+    def _record_follower_contacts(self, report: ServerActivityReport) -> None:
+        if self._followers is None:
+            return
+        if report.members is not None:
+            self._followers.keep_only({member.id for member in report.members})
+        config = self._context.config
+        # With slow heartbeats, a healthy follower is silent for longer.
+        patience = max(OUTAGE_SECONDS, config.election_timeout / 1000)
+        for change in self._followers.observe(report.time, report.heard, patience):
+            name = self._get_member_name(change.member)
+            if change.has_returned:
+                time, severity = report.time, SEVERITY_OK
+                text = f"{name} responds again, after {time - change.silent_since:,.0f} s"
+            else:
+                time, severity = change.silent_since, SEVERITY_WARNING
+                text = f"{name} stopped responding to the leader, {config.name}"
+            event_id = f"contact {name} {time}"
+            self.record(ClusterEventRecord(time, text, event_id, severity=severity, member=name))
 
     def _on_record_repaired(self, event: ClusterEvent) -> None:
         self.repair_count += 1

@@ -1,8 +1,9 @@
 // A list of events.
 
+import { clock } from "./queries.js";
 import { SeverityIcon, Time, html } from "./components.js";
 import { Unknown } from "./data_state.js";
-import { toNumber } from "./format.js";
+import { formatList, formatShortTime, toNumber } from "./format.js";
 
 /** @param {{ events?: pb.Event[], empty?: string }} props `events` is undefined while loading */
 export function EventList({ events, empty = "No changes." }) {
@@ -23,6 +24,11 @@ export function EventList({ events, empty = "No changes." }) {
  */
 export function MissingEvents({ response = {}, since }) {
   const start = toNumber(response.start);
-  return html`${start > since && !response.more && html`<${Unknown}>Events before <${Time} at=${start} /> are unknown. Members keep them only in memory.<//>`}
+  const gaps = (response.gaps ?? [])
+    .filter(({ before }) => toNumber(before) > since)
+    .map(({ name, before }) => `${name} before ${formatShortTime(toNumber(before), clock.peek())}`);
+  const ofAll = start > since && !response.more && html`Events before <${Time} at=${start} /> are unknown. `;
+  const ofSome = gaps.length > 0 && `Events of ${formatList(gaps)} may be missing, such as backups and elections. `;
+  return html`${(ofAll || ofSome) && html`<${Unknown}>${ofAll}${ofSome}Members keep them only in memory.<//>`}
     ${response.restricted && html`<p class="refused"><${SeverityIcon} severity="LOCK" /> Only root sees the events about keys, users and backups.</p>`}`;
 }

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from harness.polling import wait_for
+from kvorum._cli.ctl.cluster_events import _print_gaps
 from kvorum._member.ipc.sidecar_messages import LEADER_CHANGED, ClusterEvent
 from kvorum._operations.sidecar.insight.event_log import ClusterEventLog
 from kvorum._operations.sidecar.insight.handlers.events import ClusterEventsHandler
@@ -23,11 +24,11 @@ from tests.integration.operations.sidecar.insight.cluster_state_builders import 
 def make_log(*changes: tuple[float, int, int], sequence: int = 1) -> ClusterEventLog:
     """Return the log of member 1 after it has seen each time, leader and term."""
     context = Mock(started_at=5.0)
-    context.config.name = "1"
+    context.config.name, context.config.election_timeout = "1", 1000
     log = ClusterEventLog(context)
     for time, leader, term in changes:
         event = ClusterEvent(time, LEADER_CHANGED, (leader, term, leader == 1, False))
-        log.observe(Mock(sequence=sequence, time=time, members=None, events=[event]))
+        log.observe(Mock(sequence=sequence, time=time, members=None, events=[event], heard=[]))
     return log
 
 
@@ -52,6 +53,53 @@ def test_ordinary_election_is_no_outage() -> None:
 
 def test_follower_that_was_cut_off_does_not_claim_that_there_was_no_leader() -> None:
     assert list_texts(make_log((10, 2, 2), (20, 0, 2), (600, 3, 3)))[-1] == "3 became leader"
+
+
+def observe_followers(log: ClusterEventLog, heard: dict[float, list[int]]) -> list[str]:
+    """Report which members were heard at each time, and return the texts after the election."""
+    for time, members in heard.items():
+        log.observe(Mock(sequence=2, time=time, members=None, events=[], heard=members))
+    return list_texts(log)[1:]
+
+
+def test_leader_records_that_a_follower_went_down_and_returned() -> None:
+    heard = {11: [2, 3], 12: [2], 14: [2], 15: [2], 16: [2], 42: [2, 3], 43: [2, 3]}
+    assert observe_followers(make_log((10, 1, 2)), heard) == [
+        "3 stopped responding to the leader, 1",
+        "3 responds again, after 30 s",
+    ]
+    assert observe_followers(make_log((10, 2, 2)), heard) == []
+
+
+def test_leader_that_was_frozen_blames_no_follower() -> None:
+    assert observe_followers(make_log((10, 1, 2)), {11: [2, 3], 60: [], 61: [2, 3]}) == []
+
+
+def test_removed_follower_is_not_called_silent() -> None:
+    log = make_log((10, 1, 2))
+    observe_followers(log, {11: [2]})
+    log.observe(Mock(sequence=2, time=12, members=[], events=[], heard=[]))
+    assert observe_followers(log, {13: [], 20: []}) == []
+
+
+def test_merged_events_name_the_members_that_have_forgotten_theirs(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    results = []
+    # n4 has started together with n1, and n5's release does not say when it has.
+    for name, start in {"n2": 90_000, "n3": 70_000, "n4": 11_000, "n5": None}.items():
+        results.append(Mock(response=pb.EventsResponse(start=start)))
+        results[-1].member.name = name
+    insight = Mock()
+    insight.context.config.name = "n1"
+    handler, request = ClusterEventsHandler(insight), pb.EventsRequest()
+    merged = handler.merge_peer_results(request, pb.EventsResponse(start=10_000), results)
+    assert [(gap.name, gap.before) for gap in merged.gaps] == [("n2", 90_000), ("n3", 70_000)]
+    assert handler.filter_public_response(request, merged).gaps == merged.gaps
+
+    _print_gaps(merged, since=80_000)
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("events of n2 before")
 
 
 def test_events_start_with_the_member_or_with_its_restarted_sidecar() -> None:

@@ -9,9 +9,12 @@ from typing import Final
 from kvorum._operations.sidecar.insight.event_log import MAX_EVENTS, ClusterEventRecord
 from kvorum._operations.sidecar.insight.field_visibility import redact_message
 from kvorum._operations.sidecar.insight.handlers.base import FanOutHandler
+from kvorum._operations.sidecar.insight.peer_client import PeerResult
 from kvorum._wire.pb import insightpb as pb
 
 DEFAULT_LIMIT: Final = 1000
+MAX_START_DIFFERENCE_MS: Final = 5000
+"""Members that start together are this far apart at most, and have forgotten nothing."""
 
 
 class ClusterEventsHandler(FanOutHandler):
@@ -40,6 +43,23 @@ class ClusterEventsHandler(FanOutHandler):
             merged.start = min(starts)
         return merged
 
+    def merge_peer_results(
+        self,
+        request: pb.EventsRequest,
+        local_response: pb.EventsResponse,
+        results: Sequence[PeerResult],
+    ) -> pb.EventsResponse:
+        merged = super().merge_peer_results(request, local_response, results)
+        assert isinstance(merged, pb.EventsResponse)
+        starts = {self.context.config.name: local_response.start}
+        for result in results:
+            if isinstance(result.response, pb.EventsResponse):
+                starts[result.member.name or f"{result.member.id:x}"] = result.response.start
+        for name, start in sorted(starts.items()):
+            if start > merged.start + MAX_START_DIFFERENCE_MS:
+                merged.gaps.add(name=name, before=start)
+        return merged
+
     async def build_public_response(self, request: pb.EventsRequest) -> pb.EventsResponse:
         full_response = await super().handle(request)
         assert isinstance(full_response, pb.EventsResponse)
@@ -52,6 +72,7 @@ class ClusterEventsHandler(FanOutHandler):
         # All requests are served from this response, so older events are out of their reach.
         start = full_response.events[-1].time if full_response.more else full_response.start
         response = pb.EventsResponse(events=allowed, silent=full_response.silent, start=start)
+        response.gaps.extend(gap for gap in full_response.gaps if gap.before > start)
         redact_message(self.access_level, response)
         return response
 
@@ -60,6 +81,7 @@ class ClusterEventsHandler(FanOutHandler):
     ) -> pb.EventsResponse:
         response = select_events(public_response.events, request)
         response.silent.extend(public_response.silent)
+        response.gaps.extend(public_response.gaps)
         response.start, response.restricted = public_response.start, True
         return response
 
