@@ -17,7 +17,12 @@ from kvorum._common.types import RevKey
 from kvorum._member.backend import Bucket
 from kvorum._member.ipc.key_truncation import truncate_key
 from kvorum._member.mvcc.kv_codec import decode_key
-from kvorum._member.mvcc.revision import is_tombstone, rev_lower_bound
+from kvorum._member.mvcc.revision import (
+    FINISHED_COMPACT_KEY,
+    is_tombstone,
+    main_revision,
+    rev_lower_bound,
+)
 from kvorum._member.mvcc.store_reader import StoreReader
 from kvorum._operations.sidecar.insight.key_prefix_totals import (
     ScalarSum,
@@ -134,6 +139,13 @@ class SpaceUsageTracker:
         return last is not None and (
             self._sampled_revision > last.revision or self.files.store.compact_rev != last.compacted
         )
+
+    @property
+    def counted_compaction(self) -> int:
+        """The last compaction whose effect both the sizes and the database's free pages show."""
+        scanned = 0 if self.last_scan is None else self.last_scan.compacted
+        finished = self.files.store.reader.get(Bucket.META, FINISHED_COMPACT_KEY)
+        return max(0, min(scanned, main_revision(finished))) if finished else 0
 
     def has_work(self, revision: int, compacted: int) -> bool:
         """Whether there is a reason to read a store that has these revisions."""

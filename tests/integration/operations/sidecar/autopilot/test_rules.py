@@ -138,6 +138,20 @@ def test_last_deletion_is_not_mistaken_for_current_keys(is_paused: bool) -> None
     assert "last deletion takes up space until there is a later change. Write or" in advice
 
 
+@pytest.mark.parametrize("compacted", [500, 900])
+def test_no_advice_is_based_on_a_count_from_before_the_compaction(compacted: int) -> None:
+    members = make_cluster(150, 150, alarm="NOSPACE").members
+    for member in members:
+        member.autopilot.paused, member.compacted = True, compacted
+    space = pb.SpaceResponse(history=140 * MIB, counted=1, compacted=0)
+    cluster = ClusterState(members, now=0, revision=900, space=space)
+    command, advice = suggest_space_reclaim_step(cluster, members[0])
+    assert not command
+    assert advice.startswith("Wait until the last compaction has taken effect")
+    members[0].db_size_in_use = 10 * MIB
+    assert suggest_space_reclaim_step(cluster, members[0])[0] == "kvorumctl defrag --cluster"
+
+
 def make_cluster_with_syncs(*milliseconds: float) -> ClusterState:
     cluster = make_cluster(10, 10)
     for member, duration in zip(cluster.members, milliseconds, strict=True):

@@ -4,6 +4,7 @@ records."""
 from __future__ import annotations
 
 import random
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -179,6 +180,21 @@ def test_sizes_are_estimates_after_compaction(tmp_path: Path) -> None:
     harness.backend.commit_now()
     run_compaction_sync(harness.store.compact(harness.store.rev))
     assert harness.tracker.is_estimated
+
+
+def test_compaction_counts_once_it_has_finished_and_been_scanned(tmp_path: Path) -> None:
+    harness = SpaceTrackerHarness(tmp_path)
+    for is_scanned_first in (False, True):
+        harness.put(b"a", 1)
+        harness.run_full_scan()
+        harness.backend.commit_now()
+        before = harness.tracker.counted_compaction
+        compaction = harness.store.compact(harness.store.rev)
+        steps = [partial(run_compaction_sync, compaction), harness.run_full_scan]
+        for step in reversed(steps) if is_scanned_first else steps:
+            assert harness.tracker.counted_compaction == before
+            step()
+        assert harness.tracker.counted_compaction == harness.store.rev
 
 
 def make_size_samples(*sizes: tuple[float, int]) -> list[DbSizeSample]:

@@ -176,6 +176,7 @@ class SpaceUsageHandler(FanOutHandler):
         if tracker.scanned_at is not None:
             response.counted = int(tracker.scanned_at * 1000)
             response.estimated = tracker.is_estimated
+            response.compacted = tracker.counted_compaction
             self._add_prefix_sizes(response, request, view)
             self._add_retentions(response)
             if status.alarms or 0 < QUOTA_WARNING_FRACTION * status.quota <= status.size:

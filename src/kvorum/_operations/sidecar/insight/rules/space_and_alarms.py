@@ -96,7 +96,8 @@ def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -
         return defrag
     if _is_counting_history(cluster, member):
         return "", f"Wait until the keys and their history have been counted, {_RERUN_DOCTOR_TEXT}"
-    if revision := _choose_compaction_revision(cluster, member):
+    is_settling = _is_compaction_settling(cluster, member)
+    if not is_settling and (revision := _choose_compaction_revision(cluster, member)):
         return (
             commands.compact(revision),
             f"Delete the history before revision {revision}, {_RERUN_DOCTOR_TEXT} All current"
@@ -104,6 +105,8 @@ def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -
         )
     if free and get_data_bytes(member) < QUOTA_WARNING_FRACTION * member.quota <= member.db_size:
         return defrag
+    if is_settling:
+        return "", f"Wait until the last compaction has taken effect, {_RERUN_DOCTOR_TEXT}"
     space = cluster.space or pb.SpaceResponse()
     # The only history that survives a compaction at the current revision is its deletions.
     if member.compacted >= cluster.revision and space.history > space.live:
@@ -186,6 +189,15 @@ def _is_counting_history(cluster: ClusterState, member: pb.MemberReport) -> bool
     """Whether the size of the history is unknown, but will be known soon."""
     has_sidecar = member.HasField("integrity")
     return has_sidecar and not (cluster.space and cluster.space.HasField("counted"))
+
+
+def _is_compaction_settling(cluster: ClusterState, member: pb.MemberReport) -> bool:
+    """Whether the figures are from before the last compaction, and will soon be up to date. While
+    clients keep writing and compacting, they may never be."""
+    if cluster.space is None or not cluster.space.HasField("compacted"):
+        return False
+    is_idle = member.compacted >= cluster.revision or cluster.get_members_with_alarm("NOSPACE")
+    return bool(is_idle) and cluster.space.compacted < member.compacted
 
 
 def check_database_nearly_full(cluster: ClusterState) -> Iterator[pb.Finding]:
