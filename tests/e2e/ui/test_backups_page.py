@@ -74,6 +74,33 @@ def test_command_restores_newest_or_earliest_state_of_encrypted_archive(
         )
 
 
+def test_command_restores_a_time_from_before_the_last_restore(
+    open_tab: TabFactory, members: MemberFactory, kvorum: Path, tmp_path: Path
+) -> None:
+    member, shell = members(kvorum), UserShell(tmp_path)
+    member.flags += ["--backup-to", f"file://{tmp_path}/archive"]
+    member.start()
+    tab = open_tab(f"http://{member.endpoint}")
+    wait_for_backup(tab, 1)
+    page = tab.open("#/backups")
+    earliest = page.get_by_text("any second since").inner_text().partition("since ")[2]
+    restore = get_command(page)
+    page.goto("about:blank")
+    member.stop()
+    shell.run(restore)
+    shutil.rmtree(member.data_dir)
+    (tmp_path / "new").rename(member.data_dir)
+    member.start()
+    wait_for_backup(tab, 2)
+
+    tab.open("#/backups")
+    page.get_by_label("Restore to (UTC)").fill(earliest)
+    expect(page.get_by_text("This is not among the backups below")).to_be_visible()
+    check, restore = page.locator(".command code").all_inner_texts()
+    assert earliest.removesuffix(" UTC") in shell.run(check)
+    assert "Restored revision 1 " in shell.run(restore)
+
+
 def test_member_without_archive_shows_backups_and_restores_all_members(
     open_tab: TabFactory, members: MemberFactory, kvorum: Path, tmp_path: Path
 ) -> None:
@@ -99,7 +126,7 @@ def test_time_is_checked_and_kept_in_address(open_tab: TabFactory) -> None:
     for text, error in (
         ("yesterday", "Write a time such as 2026-12-18 02:50:00 UTC"),
         ("2026-02-30 10:00", "Write a time"),
-        ("2026-12-18 02:49:59", "No backup covers"),
+        ("0", "or a revision"),
         ("11:00", "The backups end at 2026-12-20 10:16:00 UTC"),
     ):
         field.fill(text)
@@ -109,6 +136,13 @@ def test_time_is_checked_and_kept_in_address(open_tab: TabFactory) -> None:
         field.fill(text)
         page.reload()
         expect(command).to_contain_text(f"--at '{time}:00 UTC'")
+    for text, point in (
+        ("2026-12-20T00:30:05+01:00", "'2026-12-19 23:30:05 UTC'"),
+        ("22:00-1100", "'2026-12-20 09:00:00 UTC'"),
+        ("1204", "1204"),
+    ):
+        field.fill(text)
+        expect(command.last).to_contain_text(f"--at {point} ")
     field.fill("")
     expect(command).not_to_contain_text("--at")
     expect(field).to_have_value("")

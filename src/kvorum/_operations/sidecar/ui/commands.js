@@ -174,6 +174,8 @@ export const commands = {
   compact: (revision) => ctl("compaction", [quote(revision)], ["--physical"]),
   defragment: () => ctl("defrag", [], ["--cluster"]),
 
+  /** @param {string} archive */
+  listArchive: (archive) => `kvorumctl backup list ${arrangeWords([quote(archive)])}`,
   saveSnapshot: () => ctl("snapshot save", ["backup.db"]),
   /** @param {string} directory quoted, here and below */
   restoreSnapshot: (directory) => restoreInPlace(directory, (dataDir) => `kvorumutl restore-local backup.db --data-dir ${dataDir}`),

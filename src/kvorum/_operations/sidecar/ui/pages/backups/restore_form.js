@@ -1,7 +1,8 @@
 // The times that can be restored, and the steps to do it.
 
 import { clock } from "../../queries.js";
-import { Procedure, SeverityIcon, html } from "../../components.js";
+import { commands } from "../../commands.js";
+import { Command, Procedure, SeverityIcon, html } from "../../components.js";
 import { Unknown } from "../../data_state.js";
 import { buildUrlWithParams, navigate, route } from "../../route.js";
 import { formatTimestamp, toNumber } from "../../format.js";
@@ -24,7 +25,7 @@ export function RestoreForm({ reports, timelines, members }) {
   const isCurrent = latest === timelines[0] && !latest.broken;
   const from = toNumber(latest.begun);
   const to = toNumber(latest.ended);
-  const { at, error } = checkTime(text.trim(), [{ from, to }, ...usable.flatMap(listPeriods)]);
+  const { at, error, isUnlisted } = checkPoint(text.trim(), usable);
   // Without --at, a restore includes what is backed up after the command was copied, but stops if later changes are damaged.
   const source = { ...describeArchive(reports, usable), at: at ?? (isCurrent ? undefined : latest.last) };
   /** @param {InputEvent} event */
@@ -35,9 +36,9 @@ export function RestoreForm({ reports, timelines, members }) {
         >Restore to (UTC)${" "}
         <input type="text" style=${{ width: "200px" }} value=${text} placeholder="the newest state" aria-invalid=${Boolean(error)} onInput=${handleInput}
       /></label>
-      <span class="quiet">or any second ${period}</span>
+      <span class="quiet">or a revision, or any second ${period}</span>
     </div>
-    <div role="status">${error && html`<p class="step"><${SeverityIcon} severity="WARNING" /> ${error}</p>`}</div>
+    <div role="status">${error && html`<p class="step"><${SeverityIcon} severity="WARNING" /> ${error}</p>`}${isUnlisted && html`<${UnlistedNotice} archive=${source.archive} />`}</div>
     ${!text && !isCurrent && html`<p class="step"><${SeverityIcon} severity="WARNING" /> Writes after ${formatTimestamp(to)} cannot be restored.</p>`}
     ${!error && html`<${RestoreSteps} source=${source} members=${members} />`}`;
 }
@@ -49,27 +50,50 @@ function listPeriods({ begun, ended, fulls = [] }) {
 }
 
 /**
- * Return the time for the command, or what is wrong with it. An empty text has neither.
+ * Return the value for the command's --at, or what is wrong with it. An empty text has neither.
+ *
+ * Only the command knows everything that can be restored, because it also reads the backups of the clusters that this one
+ * was restored from. So a point that `isUnlisted` is not refused.
  * @param {string} text
- * @param {[Period, ...Period[]]} periods the newest first
- * @returns {{ at?: string, error?: string }}
+ * @param {pb.BackupTimeline[]} timelines the newest first
+ * @returns {{ at?: string, error?: string, isUnlisted?: boolean }}
  */
-function checkTime(text, periods) {
+function checkPoint(text, timelines) {
   if (!text) return {};
+  if (/^[1-9]\d{0,18}$/.test(text)) return { at: text, isUnlisted: !timelines.some((timeline) => hasRevision(timeline, Number(text))) };
+  const [{ begun, ended } = {}] = timelines;
   const time = parseTime(text);
-  if (time === undefined) return { error: `Write a time such as ${formatTimestamp(periods[0].from)}.` };
-  if (periods.some(({ from, to }) => from <= time && time <= to)) return { at: formatTimestamp(time) };
-  if (time > periods[0].to) return { error: `The backups end at ${formatTimestamp(periods[0].to)}.` };
-  return { error: `No backup covers ${formatTimestamp(time)}.` };
+  if (time === undefined) return { error: `Write a time such as ${formatTimestamp(toNumber(begun))}, or a revision.` };
+  const isUnlisted = !timelines.flatMap(listPeriods).some(({ from, to }) => from <= time && time <= to);
+  if (isUnlisted && time > toNumber(ended)) return { error: `The backups end at ${formatTimestamp(toNumber(ended))}.` };
+  return { at: formatTimestamp(time), isUnlisted };
 }
 
-/** Read "2026-12-20 10:41:05 UTC", of which only "10:41" is required. @param {string} text */
+/** @param {pb.BackupTimeline} timeline @param {number} revision */
+function hasRevision({ begun, last, fulls = [] }, revision) {
+  const starts = fulls.filter(({ damaged, time }) => !damaged && toNumber(time) >= toNumber(begun));
+  return revision <= toNumber(last) && starts.some((full) => toNumber(full.revision) <= revision);
+}
+
+const TIME_PATTERN = /^(?:(\d{4}-\d\d-\d\d)[ T])?(\d\d?):(\d\d)(?::(\d\d))?(?: UTC|Z| ?([+-])([01]\d|2[0-3])(?::?([0-5]\d))?)?$/;
+
+/** Read "2026-12-20 10:41:05 UTC" or "2026-12-20T11:41:05+01:00", of which only "10:41" is required. @param {string} text */
 function parseTime(text) {
-  const today = formatTimestamp(clock.peek()).slice(0, 10);
-  const [match, date = today, hour = "", minute, second = "00"] = /^(?:(\d{4}-\d\d-\d\d)[ T])?(\d\d?):(\d\d)(?::(\d\d))?(?: UTC|Z)?$/.exec(text) ?? [];
-  const time = match ? Date.parse(`${date}T${hour.padStart(2, "0")}:${minute}:${second}Z`) : NaN;
+  const [match, typedDate, hour = "", minute, second = "00", sign, offsetHours, offsetMinutes] = TIME_PATTERN.exec(text) ?? [];
+  if (!match) return undefined;
+  const offsetMs = (sign === "-" ? -1 : 1) * (60 * toNumber(offsetHours) + toNumber(offsetMinutes)) * 60_000;
+  const date = typedDate ?? formatTimestamp(clock.peek() + offsetMs).slice(0, 10);
+  const localTime = Date.parse(`${date}T${hour.padStart(2, "0")}:${minute}:${second}Z`);
   // Browsers take 30 February for a day in March.
-  return !Number.isNaN(time) && formatTimestamp(time).startsWith(date) ? time : undefined;
+  return !Number.isNaN(localTime) && formatTimestamp(localTime).startsWith(date) ? localTime - offsetMs : undefined;
+}
+
+/** @param {{ archive: string }} props */
+function UnlistedNotice({ archive }) {
+  return html`<p class="step">
+      <${SeverityIcon} severity="WARNING" /> This is not among the backups below. The archive may still have it, for example from before a restore. Check that before you stop any member:
+    </p>
+    <${Command} text=${commands.listArchive(archive)} />`;
 }
 
 /** @param {pb.BackupReport[]} reports @param {pb.BackupTimeline[]} timelines */
