@@ -2,7 +2,7 @@
 //
 // loading      there is no response yet. The children show "–" for each value
 // missing      there is none, because the member has refused or failed. The reason replaces the children
-// out of date  there is one, but the last attempt to update it has failed
+// out of date  there is one, but the last attempt to update it has failed or is late
 // partial      some members have not contributed
 // cut off      a list has more rows than it shows
 
@@ -15,6 +15,7 @@ import { formatCount } from "./format.js";
  * @typedef {object} State
  * @property {object} [response]
  * @property {number} [at]
+ * @property {boolean} [isLate]
  * @property {import("./gateway.js").RpcError} [rpcError]
  */
 
@@ -23,7 +24,7 @@ import { formatCount } from "./format.js";
  * @param {{ state: State, children?: import("./components.js").Children }} props
  */
 export function DataState({ state, children }) {
-  const { response, at, rpcError } = state;
+  const { response, rpcError } = state;
   if (rpcError?.isDenied) {
     return html`<p class="refused"><${SeverityIcon} severity="LOCK" /> ${user.value ? `User ${user.value.name} does` : "You do"} not have permission to see this.</p>`;
   }
@@ -31,10 +32,17 @@ export function DataState({ state, children }) {
     return html`<${Unknown}>${rpcError.isUnimplemented ? `The release on ${serverInfo.member} does not provide this information.` : rpcError.message}<//>`;
   }
   const silent = /** @type {{ silent?: pb.Silence[] } | undefined} */ (response)?.silent ?? [];
-  // During an outage, the notice at the top says how old the whole page is.
-  return html`${rpcError && at && !outage.value && html`<${Unknown}>This is from <${Time} at=${at} />, and could not be updated: ${rpcError.message}<//>`}
+  return html`<${OutOfDate} state=${state} />
     ${silent.length > 0 && html`<${Unknown}>The data of ${silent.map(({ name, reason }) => `${name} (${reason})`).join(" and ")} is missing.<//>`}
     ${children}`;
+}
+
+/** Says so if there is a response, but it is out of date. @param {{ state: State }} props */
+export function OutOfDate({ state: { at, rpcError, isLate } }) {
+  // During an outage, the notice at the top says how old the whole page is.
+  if (!at || outage.value) return null;
+  if (rpcError) return html`<${Unknown}>This is from <${Time} at=${at} />, and could not be updated: ${rpcError.message}<//>`;
+  return isLate ? html`<${Unknown}>This is from <${Time} at=${at} />, and may be out of date: ${serverInfo.member} is slow to update it.<//>` : null;
 }
 
 /** @param {{ children?: import("./components.js").Children }} props */

@@ -4,7 +4,7 @@
 import { signal } from "@preact/signals";
 import { useEffect, useMemo } from "preact/hooks";
 
-import { NoResponseError, RpcError, callRpc, getMemberTime, isLoginRequired, sessionNumber } from "./gateway.js";
+import { NoResponseError, RpcError, callRpc, getMemberTime, isLoginRequired, serverInfo, sessionNumber } from "./gateway.js";
 
 /** Seconds between retries if a query fails. */
 const RETRY_INTERVAL_SECONDS = 5;
@@ -14,6 +14,10 @@ const DUE_TOLERANCE_MS = 500;
 const MAX_CACHED_QUERIES = 40;
 /** Queries that later ones make up for. Without a limit, a page would stand still for a second per click before it. */
 const MAX_REQUEST_DEBT = 2;
+/** Milliseconds after which a response is late. A member that waits for a frozen one takes up to 2 s. */
+const LATE_RESPONSE_MS = 3000;
+/** Milliseconds after which members have recorded everything about a moment. An outage becomes an event after 3 s. */
+const SETTLING_MS = 5000;
 
 /**
  * @template {keyof pb.Calls} M
@@ -21,6 +25,7 @@ const MAX_REQUEST_DEBT = 2;
  * @property {pb.Calls[M][1]} [response] the latest response, if there is one
  * @property {number} [at] when the response arrived, in milliseconds since 1970
  * @property {RpcError} [rpcError] why there is no newer response
+ * @property {boolean} [isLate] whether a newer response should have arrived by now
  */
 
 /** @template {keyof pb.Calls} M */
@@ -33,12 +38,16 @@ class PolledQuery {
     this.due = 0;
     this.watchers = 0;
     this.isPending = false;
+    /** The number of the latest request among those of all queries, and when it was sent. */
+    this.sent = { number: 0, at: 0 };
     /** @type {import("@preact/signals").Signal<QueryState<M>>} */
     this.state = signal({});
   }
 
   async send() {
     this.isPending = true;
+    requestCount += 1;
+    this.sent = { number: requestCount, at: Date.now() };
     // Counted from now, and not from the response, so that a slow member is queried just as often.
     this.due = Date.now() + this.intervalSeconds * 1000;
     requestBudget = Math.max(requestBudget - 1, -MAX_REQUEST_DEBT);
@@ -46,7 +55,8 @@ class PolledQuery {
       const response = await callRpc(this.method, this.request);
       lastResponseTime.value = getMemberTime();
       this.state.value = { response, at: lastResponseTime.value };
-      outage.value = undefined;
+      this.recordAnswer();
+      if (this.intervalSeconds === Infinity && !this.isFinal(response)) this.due = Date.now() + RETRY_INTERVAL_SECONDS * 1000;
     } catch (error) {
       if (!(error instanceof RpcError)) throw error;
       this.recordFailure(error);
@@ -55,11 +65,31 @@ class PolledQuery {
     }
   }
 
-  /** @param {RpcError} rpcError */
-  recordFailure(rpcError) {
+  /** A response about the past can still change if it lacks a member, or if that past has only just ended. @param {object} response */
+  isFinal(response) {
+    const { silent = [] } = /** @type {{ silent?: pb.Silence[] }} */ (response);
+    const { until = 0 } = /** @type {{ until?: string }} */ (this.request);
+    return !silent.length && Number(until) < getMemberTime() - SETTLING_MS;
+  }
+
+  recordAnswer() {
+    lastAnsweredRequest = Math.max(lastAnsweredRequest, this.sent.number);
+    outage.value = undefined;
+  }
+
+  /** Whether the member has answered a later request, so that it is only slow with this one. */
+  get isOvertaken() {
+    return lastAnsweredRequest > this.sent.number;
+  }
+
+  /** @param {RpcError} error */
+  recordFailure(error) {
+    const isOnlySlow = error instanceof NoResponseError && this.isOvertaken;
+    const rpcError = isOnlySlow ? new RpcError(error.code, `${serverInfo.member} is too slow to provide this.`) : error;
     const retry = Date.now() + RETRY_INTERVAL_SECONDS * 1000;
     const since = outage.peek()?.since ?? getMemberTime();
-    outage.value = rpcError instanceof NoResponseError ? { since, retry, error: rpcError } : undefined;
+    if (rpcError instanceof NoResponseError) outage.value = { since, retry, error: rpcError };
+    else if (!isOnlySlow) this.recordAnswer();
     if (rpcError.isLoginRequired) return;
     // A user who has lost a permission does not keep what it has shown.
     this.state.value = rpcError.isDenied ? { rpcError } : { ...this.state.peek(), rpcError };
@@ -71,6 +101,10 @@ class PolledQuery {
 const queryCache = new Map();
 /** How many queries may be sent now. Negative after queries that could not wait. */
 let requestBudget = 1;
+let requestCount = 0;
+let lastAnsweredRequest = 0;
+/** A cheap request, which tells a slow member from one that does not respond. */
+const probe = new PolledQuery("insight/members", { local: true }, Infinity);
 
 /**
  * Since when the member has not responded, by its clock, when to retry, by the browser's clock, and the last error.
@@ -87,7 +121,7 @@ export const clock = signal(getMemberTime());
  * @template {keyof pb.Calls} M
  * @param {M} method
  * @param {pb.Calls[M][0] | undefined} request undefined if there is nothing to ask
- * @param {number} intervalSeconds seconds between requests, or Infinity if the response cannot change
+ * @param {number} intervalSeconds seconds between requests, or Infinity if a complete response cannot change
  * @returns {QueryState<M>}
  */
 export function useQuery(method, request, intervalSeconds) {
@@ -160,12 +194,21 @@ export function refetchQuery(method, request) {
   else query.send();
 }
 
+function markLateQueries() {
+  const late = [...queryCache.values()].filter(({ watchers, isPending, sent }) => watchers && isPending && Date.now() - sent.at >= LATE_RESPONSE_MS);
+  for (const { state } of late) {
+    if (!state.peek().isLate) state.value = { ...state.peek(), isLate: true };
+  }
+  if (!probe.isPending && !outage.peek() && late.some(({ isOvertaken }) => !isOvertaken)) probe.send();
+}
+
 function pollNextQuery() {
   clock.value = getMemberTime();
   requestBudget = Math.min(requestBudget + 1, 1);
   const time = Date.now();
   evictUnusedQueries();
   if (document.hidden || isLoginRequired.peek() || time < (outage.peek()?.retry ?? 0)) return;
+  markLateQueries();
   if (requestBudget < 1) return;
   const waiting = [...queryCache.values()].filter((item) => item.watchers && !item.isPending);
   const next = waiting.sort((a, b) => a.due - b.due)[0];

@@ -15,7 +15,7 @@ import { Table } from "../table.js";
 import { useFittedRange } from "../time_range.js";
 import { decodeKey, formatDate, formatGrowth, formatHourMinute, formatPercent, formatRate, formatSize, formatTimeOfDay, isToday, toNumber } from "../format.js";
 import { ExpiresNext } from "./expiry_table.js";
-import { TrafficGaps } from "./traffic_gaps.js";
+import { TrafficGaps, describeNoRequests } from "./traffic_gaps.js";
 
 /** @typedef {import("../components.js").Severity} Severity */
 
@@ -143,15 +143,16 @@ function FindingTime({ at, hasEnded }) {
 /** Announces new findings to screen readers. @param {{ findings?: pb.Finding[] }} props */
 function FindingAnnouncer({ findings }) {
   const [seen, setSeen] = useState(/** @type {string[] | undefined} */ (undefined));
-  const [message, setMessage] = useState("");
+  const [announced, setAnnounced] = useState(/** @type {string[]} */ ([]));
   const faults = findings?.map(({ fault = "" }) => fault);
   useEffect(() => {
     if (!faults) return;
     const fresh = seen ? faults.filter((fault) => !seen.includes(fault)) : [];
-    if (fresh.length) setMessage(fresh.join(" "));
+    // What has ended must go, because a screen reader can still move to this text.
+    if (fresh.length || announced.some((fault) => !faults.includes(fault))) setAnnounced(fresh);
     setSeen(faults);
   }, [faults?.join()]);
-  return html`<p class="unseen" role="status">${message}</p>`;
+  return html`<p class="unseen" role="status">${announced.join(" ")}</p>`;
 }
 
 // ---- The evidence ----
@@ -282,7 +283,7 @@ function BusiestClients() {
         columns=${columns}
         rows=${state.response && (state.response.senders ?? []).slice(0, MAX_ROWS)}
         placeholderRows=${MAX_ROWS}
-        empty="No requests."
+        empty=${describeNoRequests(state, { isLatest: true })}
         id=${(/** @type {pb.Load} */ { user, address: from, prefix }) => `${user} ${from} ${prefix}`}
         to=${(/** @type {pb.Load} */ { user, address: from, prefix }) => buildUrl("traffic", { user, address: from, prefix: decodeKey(prefix), rates: "latest" })}
       />

@@ -1,10 +1,10 @@
 // What fills the database, what grows, and how to free space.
 
 import { useQuery } from "../queries.js";
-import { useDiagnosis, useFindings } from "../findings.js";
+import { useDiagnosis, useFindings, useIsDiagnosisOld } from "../findings.js";
 import { commands } from "../commands.js";
 import { AdviceText, ChoiceLinks, Command, GrowthBars, Prefix, Section, SeverityIcon, html } from "../components.js";
-import { DataState, Unknown } from "../data_state.js";
+import { DataState, OutOfDate, Unknown } from "../data_state.js";
 import { buildUrl, buildUrlWithParams, route } from "../route.js";
 import { Table } from "../table.js";
 import { decodeKey, formatAge, formatCount, formatGrowth, formatPercent, formatSize, toNumber } from "../format.js";
@@ -32,9 +32,11 @@ export function Page() {
 
 /** Only the findings know whether writes are refused, and which step comes next. */
 function SpaceFindings() {
+  const state = useDiagnosis();
   const findings = useFindings().filter(({ link, rule }) => link === "#/space" || rule === "stray-alarm");
   if (!findings.length) return null;
   return html`<${Section} title="Do now">
+    <${OutOfDate} state=${state} />
     <ul class="steps">
       ${findings.map(
         ({ severity, fault, figures, command, on }) => html`<li>
@@ -70,10 +72,11 @@ function CompactionStep({ retention: { seconds, freed = "0", revision = "" } }) 
 }
 
 function AutopilotStatus() {
-  const status = useDiagnosis().response?.autopilot;
+  const state = useDiagnosis();
+  const status = state.response?.autopilot;
   if (!status) return null;
   const link = html`<a href=${buildUrl("events", { kind: "autopilot" })}>Show actions</a>`;
-  return html`<${Section} title="Autopilot" more=${link}><p><${AdviceText} text=${status} /></p><//>`;
+  return html`<${Section} title="Autopilot" more=${link}><${OutOfDate} state=${state} /><p><${AdviceText} text=${status} /></p><//>`;
 }
 
 /** @param {pb.SpaceResponse} response @returns {UsageCategory[]} */
@@ -99,6 +102,9 @@ function summarizeUsage({ size = "0", quota, growth, estimated }) {
 /** @param {{ response?: pb.SpaceResponse }} props */
 function SpaceUsage({ response }) {
   const spaceFact = useDiagnosis().response?.facts?.find(({ question }) => question === "SPACE");
+  // The figures beside the title come from another query, and an old title could contradict them.
+  const isOld = useIsDiagnosisOld();
+  const title = isOld ? "Space (the forecast is out of date)" : (spaceFact?.answer ?? "Space");
   const parts = response && listCategories(response);
   const total = Math.max(1, toNumber(response?.quota), toNumber(response?.size));
   /** @type {import("../table.js").Column<UsageCategory>[]} */
@@ -107,7 +113,7 @@ function SpaceUsage({ response }) {
     { header: "Size", width: 80, isNumeric: true, cell: ({ bytes }) => (bytes === undefined ? undefined : formatSize(bytes)) },
     { header: "Contents", width: 722, cell: ({ contents }) => contents ?? "" },
   ];
-  return html`<${Section} title=${spaceFact?.answer ?? "Space"} note=${response && summarizeUsage(response)}>
+  return html`<${Section} title=${title} note=${response && summarizeUsage(response)}>
     <div class="filling" aria-hidden="true">
       ${parts?.map(({ kind, bytes = 0 }) => html`<span class=${kind} style=${{ width: `${(100 * bytes) / total}%` }}></span>`)}
     </div>

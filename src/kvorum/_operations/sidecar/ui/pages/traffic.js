@@ -10,7 +10,7 @@ import { buildUrlWithParams, navigate, route } from "../route.js";
 import { InvalidTimeNotice, TimeRangePicker, getSelectedTimeRange, useFittedRange } from "../time_range.js";
 import { Table } from "../table.js";
 import { decodeKey, encodeKey, formatDuration, formatRate, formatTimeOfDay, formatTraffic, toNumber } from "../format.js";
-import { TrafficGaps } from "./traffic_gaps.js";
+import { TrafficGaps, describeNoRequests } from "./traffic_gaps.js";
 
 /** Seconds between two requests, per hour of the time range, because members add up the whole range each time. */
 const POLL_INTERVAL_SECONDS = 5;
@@ -58,17 +58,17 @@ export function Page() {
         <${TrafficChart} title="Requests per second" of="calls" response=${state.response} name=${name} />
         <${TrafficChart} title="Bytes per second" of="bytes" response=${state.response} name=${name} />
       </div>
-      <${Sources} response=${state.response} average=${average} limit=${limit} />
+      <${Sources} response=${state.response} average=${average} limit=${limit} empty=${describeNoRequests(state, { isLatest: !average })} />
       <${SlowestRequests} response=${state.response} name=${name} />
     <//>
   `;
 }
 
-/** @param {{ response?: pb.TrafficResponse, average: boolean, limit: number }} props */
-function Sources({ response, average, limit }) {
+/** @param {{ response?: pb.TrafficResponse, average: boolean, limit: number, empty: string }} props */
+function Sources({ response, average, limit, empty }) {
   const isCutOff = FILTER_KINDS.some(({ list }) => (response?.[list]?.length ?? 0) >= limit);
   return html`<${Section} title="Sources" note=${average ? "average over the time in the charts" : "in the last few seconds of the charts"} more=${html`<${RatePicker} average=${average} />`}>
-    <div class="four">${FILTER_KINDS.map((item) => html`<${LoadTable} key=${item.kind} of=${item} response=${response} />`)}</div>
+    <div class="four">${FILTER_KINDS.map((item) => html`<${LoadTable} key=${item.kind} of=${item} response=${response} empty=${empty} />`)}</div>
     ${isCutOff && html`<p class="refused">Each table shows only the ${limit} busiest. ${limit < ROWS.max && html`<a href=${buildUrlWithParams({ rows: "all" })}>Show more</a>`}</p>`}
   <//>`;
 }
@@ -146,8 +146,8 @@ function TrafficChart({ title, of, response, name }) {
   <//>`;
 }
 
-/** @param {{ of: typeof FILTER_KINDS[number], response?: pb.TrafficResponse }} props */
-function LoadTable({ of: { kind, header, list }, response }) {
+/** @param {{ of: typeof FILTER_KINDS[number], response?: pb.TrafficResponse, empty: string }} props */
+function LoadTable({ of: { kind, header, list }, response, empty }) {
   const findings = useFindings();
   /** @param {number} [value] */
   const errors = (value = 0) => (value ? html`<b>${formatRate(value)}</b>` : html`<span class="quiet">0</span>`);
@@ -165,12 +165,11 @@ function LoadTable({ of: { kind, header, list }, response }) {
   ];
   /** @param {pb.Load} load */
   const isSelected = (load) => Boolean(getLoadName(load, kind)) && route.value.params[kind] === getLoadName(load, kind);
-  const isRecorded = response?.lines?.some(({ values = [] }) => values.some((value) => value >= 0));
   return html`<${Table}
     label="By ${header.toLowerCase()}"
     columns=${columns}
     rows=${response && (response[list] ?? [])}
-    empty=${isRecorded ? "No requests." : "No data for this time."}
+    empty=${empty}
     id=${(/** @type {pb.Load} */ load) => getLoadName(load, kind)}
     to=${(/** @type {pb.Load} */ load) => getLoadName(load, kind) && buildUrlWithParams({ [kind]: isSelected(load) ? "" : getLoadName(load, kind) })}
     isSelected=${isSelected}

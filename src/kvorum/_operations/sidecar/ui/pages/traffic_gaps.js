@@ -6,6 +6,19 @@ import { formatList, formatTimeOfDay, toNumber } from "../format.js";
 
 /** Members that start together can still begin one step apart. */
 const MAX_STEPS_APART = 1;
+/** The last step may have only just begun, and have no value yet. */
+const LATEST_STEPS = 2;
+
+/**
+ * What an empty table of traffic means. Nothing may have been recorded, for example while the member was too busy.
+ * @param {{ response?: pb.TrafficResponse, rpcError?: Error, isLate?: boolean }} state
+ * @param {{ isLatest: boolean }} options `isLatest`: the table covers only the end of the charts
+ */
+export function describeNoRequests({ response, rpcError, isLate }, { isLatest }) {
+  const steps = (response?.lines ?? []).flatMap(({ values = [] }) => (isLatest ? values.slice(-LATEST_STEPS) : values));
+  if (!steps.some((value) => value >= 0)) return "No data for this time.";
+  return rpcError || isLate || response?.silent?.length ? "No requests are known." : "No requests.";
+}
 
 /**
  * Names the members whose data starts later than the charts, because they have restarted.
