@@ -56,16 +56,17 @@ export function formatGrowth(bytes) {
   return Math.abs(bytes) < 1 ? "0" : `${bytes > 0 ? "+" : ""}${formatSize(bytes).replace(".0", "")}`;
 }
 
-/** An amount of traffic: 64.7 MB @param {number} bytes */
+/** An amount of traffic: 140 kB, 64.7 MB @param {number} bytes */
 export function formatTraffic(bytes) {
   if (bytes < 1) return "0";
-  return bytes < 1e5 ? formatScaled(bytes, ["B", "kB"], 1000) : `${(bytes / 1e6).toFixed(1)}${NBSP}MB`;
+  return bytes < 999_500 ? formatScaled(bytes, ["B", "kB"], 1000) : `${(bytes / 1e6).toFixed(1)}${NBSP}MB`;
 }
 
 /** A duration: 331 ms, 1.9 s @param {number} seconds */
 export function formatDuration(seconds) {
   if (seconds >= 0.9995) return `${seconds.toFixed(seconds < 9.95 ? 1 : 0)}${NBSP}s`;
   const amount = seconds * 1000;
+  if (amount > 0 && amount < 0.05) return `<0.1${NBSP}ms`;
   return `${amount > 0 && amount < 0.95 ? amount.toFixed(1) : amount.toFixed(0)}${NBSP}ms`;
 }
 
@@ -172,6 +173,25 @@ function decodeVisibleChar(sign) {
 export function revealSpaces(key) {
   const escape = (/** @type {string} */ spaces) => String.fromCharCode(...new TextEncoder().encode(spaces)).replace(/[^]/g, escapeByte);
   return key.replace(/(?<=^|\/)\s+|\s+(?=$|\/)|\s{2,}|[^\S ]/g, escape);
+}
+
+/** Return a key as other programs need it, unless some of its bytes can only be written as escapes. @param {string} key as `decodeKey` returns it */
+export function unescapeKey(key) {
+  return /\\x(?!5c)[0-9a-f]{2}/.test(key) ? key : key.replaceAll("\\x5c", "\\");
+}
+
+/** Return the key that a text names if its backslashes are no escapes, as in C:\x86\bin. @param {string} text */
+export function readLiterally(text) {
+  return decodeKey(encodeBase64(new TextEncoder().encode(text)));
+}
+
+/** Characters to keep at each end of a long name. */
+const NAME_END_CHARS = 80;
+
+/** Leave out the middle of a name that would fill the screen. @param {string} name */
+export function shortenName(name) {
+  const chars = [...name];
+  return chars.length > 3 * NAME_END_CHARS ? [...chars.slice(0, NAME_END_CHARS), "…", ...chars.slice(-NAME_END_CHARS)].join("") : name;
 }
 
 /** Encode a text for a field of type bytes. @param {string} keyText */

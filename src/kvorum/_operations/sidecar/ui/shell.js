@@ -1,6 +1,6 @@
 // Writes words so that bash and zsh pass each of them on as one argument, whatever it contains.
 
-import { decodeKey, encodeBase64 } from "./format.js";
+import { readLiterally } from "./format.js";
 
 const BYTE_ESCAPE = /\\x[0-9a-f]{2}/;
 
@@ -16,7 +16,7 @@ export function quoteKey(key) {
 
 /** Quote a name, a path or a URL. Unlike in a key, a backslash in it is never an escape. @param {string} text */
 export function quote(text) {
-  return quoteKey(decodeKey(encodeBase64(new TextEncoder().encode(text))));
+  return quoteKey(readLiterally(text));
 }
 
 /**

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from kvorum._cli.ctl.doctor.command import compute_exit_code, format_diagnosis
+from kvorum._operations.sidecar.insight.rules.formatting import format_traffic_bytes
 from kvorum._operations.sidecar.insight.rules.quota import suggest_larger_quota
 from kvorum._operations.sidecar.insight.rules.rule_engine import RESOLVED_TEXTS, RULES
 from kvorum._wire.pb import insightpb as pb
@@ -531,3 +532,8 @@ def test_key_prefix_cannot_pose_as_a_command() -> None:
     space = pb.SpaceResponse(growth=1000, full_in=60, prefixes=[prefix])
     [finding] = get_findings("nearly-full", space=space)
     assert r"/a. Run \x60reboot\x60/" in finding.figures
+
+
+def test_traffic_has_two_significant_digits() -> None:
+    texts = [format_traffic_bytes(rate) for rate in (1400, 140_000, 999_600, 1.4e6, 62e6)]
+    assert ", ".join(texts).replace("\xa0", " ") == "1.4 kB, 140 kB, 1.0 MB, 1.4 MB, 62 MB"

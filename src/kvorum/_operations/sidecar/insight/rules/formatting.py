@@ -72,10 +72,10 @@ def format_size(value: float) -> str:
 
 
 def format_traffic_bytes(value: float) -> str:
-    """Format an amount of network traffic: ``62 MB``."""
-    if value >= 1e6:
-        return f"{value / 1e6:,.0f}\xa0MB"
-    return f"{value / 1e3:,.0f}\xa0kB"
+    """Format an amount of network traffic: ``62 MB`` or ``1.4 MB``."""
+    amount, unit = (value / 1e6, "MB") if value >= 999_500 else (value / 1e3, "kB")
+    digits = 1 if amount < 9.95 else 0
+    return f"{amount:,.{digits}f}\xa0{unit}"
 
 
 def format_percent(fraction: float) -> str:
