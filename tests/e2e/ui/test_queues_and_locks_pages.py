@@ -156,5 +156,10 @@ def test_recipes_and_many_locks(open_tab: TabFactory, fresh_member: Member, axe:
         expect(page.get_by_text("100 of 153 are shown")).to_be_visible()
         page.get_by_text("100 of 150 are shown").get_by_role("link").click()
         expect(tab.find_row("Locks", "many/")).to_have_count(147)
-        page.get_by_label("Search locks and leases").fill("146")
+        page.get_by_label("Search locks and leases").fill("many/146")
         expect(tab.find_row("Locks", "many/")).to_have_count(1)
+
+        tab.open("#/leases?search=10.0.0.1:80")  # the name of a client
+        expect(tab.find_row("Other keys", "services/")).to_have_count(1)
+        expect(tab.find_row("Leases", f"{writer.id:x}").first).to_be_visible()
+        expect(tab.find_row("Leases", "many/")).to_have_count(0)

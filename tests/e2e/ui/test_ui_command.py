@@ -64,6 +64,8 @@ def test_local_store_shows_lock_holder_and_no_cluster(open_tab: TabFactory, tmp_
         check_lock_holder(tab)
         expect(tab.find_row("Locks", "reports")).to_contain_text(THIS_PROCESS, timeout=WAIT_MS)
 
+        expect(tab.page.get_by_role("columnheader", name="From")).to_have_count(0)
+
         page = tab.open("#/")
         expect(page.get_by_role("heading", name="Writes work")).to_be_visible(timeout=WAIT_MS)
         text = page.inner_text("body")

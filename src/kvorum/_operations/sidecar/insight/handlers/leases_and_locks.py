@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import cached_property
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum._member.mvcc.store_reader import StoreReader
@@ -92,7 +92,7 @@ class LeasesAndLocksHandler(InsightHandler):
         if request.times or (request.ending and not readable.is_limited):
             return await self._list_own_leases(request)
         count = await self._count.get()
-        leases = [lease for lease in count.leases.values() if request.search in lease.first_key]
+        leases = _search_leases(count, request.search)
         if readable.is_limited:
             store = await self.context.files.refresh()
             leases = await run_in_time_slices(_filter_leases(store, leases, readable))
@@ -146,6 +146,20 @@ class LeasesAndLocksHandler(InsightHandler):
         return _Count(listed, (yield from self._surveyor.survey(store, entries)), now)
 
 
+def _search_leases(count: _Count, search: bytes) -> list[pb.HeldLease]:
+    """Return the leases whose first key, or the name of whose client, contains a text."""
+    locks = chain.from_iterable(count.locks) if search else ()
+    named = {client.lease for lock in locks for client in _search_clients(lock, search)}
+    return [
+        lease for lease in count.leases.values() if search in lease.first_key or lease.id in named
+    ]
+
+
+def _search_clients(lock: pb.HeldLock, search: bytes) -> list[pb.Waiter]:
+    """Users and addresses are not searched, because only root may see them."""
+    return [client for client in _list_clients(lock) if search in client.name.encode()]
+
+
 def _filter_leases(
     store: StoreReader, leases: Sequence[pb.HeldLease], readable: ReadableKeys
 ) -> CooperativeTask[list[pb.HeldLease]]:
@@ -168,7 +182,8 @@ def _build_response(
     request: pb.HeldRequest, count: _Count, leases: list[pb.HeldLease], readable: ReadableKeys
 ) -> pb.HeldResponse:
     def is_wanted(lock: pb.HeldLock) -> bool:
-        return request.search in lock.name and readable.has_prefix(lock.name + b"/")
+        is_found = request.search in lock.name or bool(_search_clients(lock, request.search))
+        return is_found and readable.has_prefix(lock.name + b"/")
 
     locks, lines = (list(filter(is_wanted, one)) for one in count.locks)
     locks.sort(key=lambda lock: not lock.waiting)

@@ -2,6 +2,7 @@
 
 import { clock } from "../queries.js";
 import { Time, Wrappable, html } from "../components.js";
+import { isLocalStore } from "../gateway.js";
 import { buildUrl, buildUrlWithParams } from "../route.js";
 import { Table } from "../table.js";
 import { decodeKey, formatAge, formatCount, toNumber } from "../format.js";
@@ -95,6 +96,11 @@ function getKeyUrl({ holders, waiting, unknown }) {
   return buildUrl("keys", { k: decodeKey((holders ?? waiting ?? unknown)?.[0]?.key) });
 }
 
+/** The clients of a local store have no address. @param {{ header: unknown }} column */
+function isRelevant({ header }) {
+  return !(isLocalStore && header === "From");
+}
+
 /** @param {{ locks?: pb.HeldLock[], empty: string }} props */
 export function LockTable({ locks, empty }) {
   const isAlone = locks?.length === 1;
@@ -112,7 +118,7 @@ export function LockTable({ locks, empty }) {
     },
   ];
   return html`<div class="lines">
-    <${Table} label="Locks" columns=${columns} rows=${locks} placeholderRows=${2} empty=${empty} id=${(/** @type {pb.HeldLock} */ { name }) => name ?? ""} to=${getKeyUrl} />
+    <${Table} label="Locks" columns=${columns.filter(isRelevant)} rows=${locks} placeholderRows=${2} empty=${empty} id=${(/** @type {pb.HeldLock} */ { name }) => name ?? ""} to=${getKeyUrl} />
   </div>`;
 }
 
@@ -137,6 +143,6 @@ export function LineTable({ lines }) {
     },
   ];
   return html`<div class="lines">
-    <${Table} label="Other keys" columns=${columns} rows=${lines} placeholderRows=${2} id=${(/** @type {pb.HeldLock} */ { name }) => name ?? ""} to=${getKeyUrl} />
+    <${Table} label="Other keys" columns=${columns.filter(isRelevant)} rows=${lines} placeholderRows=${2} id=${(/** @type {pb.HeldLock} */ { name }) => name ?? ""} to=${getKeyUrl} />
   </div>`;
 }
