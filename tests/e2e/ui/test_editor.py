@@ -10,6 +10,7 @@ from playwright.sync_api import Route, expect
 
 from kvorum.client import Client
 from kvorum.testing import Factory, Member
+from tests.e2e.ui.fake_responses import encode_base64, make_cluster_responses
 
 if TYPE_CHECKING:
     from playwright.sync_api import Locator, Page
@@ -84,6 +85,38 @@ def test_draft_survives_other_key_and_binary_value(open_tab: TabFactory, db: Cli
     page.get_by_role("button", name="Save").click()
     expect(field).to_have_count(0)
     assert db.get("/draft/a", default="").raw == b"mine\r\n"
+
+
+def test_end_of_a_lease_is_not_blamed_on_another_client(
+    open_tab: TabFactory, db: Client[str]
+) -> None:
+    with db.lease(ttl=600) as lease:
+        db.put("/leased", "old", lease=lease)
+        page = open_tab().open("#/keys")
+        start_editing(page, "/leased").fill("new")
+    page.get_by_role("button", name="Save").click()
+    expect(page.get_by_role("alert")).to_contain_text("the key has expired with its lease, or")
+
+
+def test_user_who_can_only_read_a_key_is_not_offered_to_edit_it(open_tab: TabFactory) -> None:
+    key = "/app/config/database.json"
+    permissions = [
+        {"key": encode_base64("/app/"), "range_end": encode_base64("/app0")},
+        {"key": encode_base64("/app/config/database"), "permType": "READWRITE"},
+    ]
+    tab = open_tab()
+    tab.mock_responses(
+        make_cluster_responses(degraded=False)
+        | {"auth/user/get": {"roles": ["app"]}, "auth/role/get": {"perm": permissions}}
+    )
+    # This is how `kvorumctl ui` names its user.
+    login = {"Kvorum-User": "ada"}
+    tab.page.route("**/insight/tree", lambda route: route.fulfill(json={}, headers=login))
+    page = tab.open(f"#/keys?k={key}")
+    expect(page.get_by_role("button", name="Read only")).to_be_visible()
+    expect(page.get_by_role("link", name="Edit", exact=True)).to_have_count(0)
+    page.evaluate("location.hash = '#/keys?k=/app/config/database'")
+    expect(page.get_by_role("link", name="Write", exact=True)).to_be_visible()
 
 
 @pytest.mark.parametrize("error", ['{"code": 14, "message": "etcdserver: request timed out"}', ""])

@@ -9,7 +9,7 @@ import { hasZeroByte } from "./shell.js";
 import { PAGES } from "./pages.js";
 import { buildUrl } from "./route.js";
 import { logOut } from "./session.js";
-import { buildRangeUrl, listReadableRanges } from "./pages/keys/range.js";
+import { buildRangeUrl, listAllowedRanges } from "./pages/keys/range.js";
 import { decodeKey, encodeKey, formatCount, formatKeyCount, formatSize, revealSpaces } from "./format.js";
 
 /**
@@ -75,7 +75,7 @@ async function searchOwnRanges(text) {
   const how = { timeoutSeconds: SEARCH_TIMEOUT_SECONDS };
   try {
     const { roles = [] } = await callRpc("auth/user/get", { name: user.peek()?.name ?? "" }, how);
-    const ranges = listReadableRanges(await Promise.all(roles.map((role) => callRpc("auth/role/get", { role }, how))));
+    const ranges = listAllowedRanges(await Promise.all(roles.map((role) => callRpc("auth/role/get", { role }, how))), "READ");
     return ranges
       .filter(({ key }) => decodeKey(key).startsWith(text))
       .slice(0, MAX_KEY_RESULTS)

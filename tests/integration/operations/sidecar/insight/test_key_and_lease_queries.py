@@ -255,6 +255,10 @@ async def test_permissions_are_listed_for_prefix(tmp_path: Path) -> None:
         assert response.users == len((await server.root.call(auth_rpc("UserList"))).users)
         all_keys = await call_insight(server.root, "Rights")
         assert {r.user: r.writes for r in all_keys.rights}["deploy"] == partial
+        # The keys of `app` start with this one, but do not include it.
+        one_key = await call_insight(server.root, "Rights", prefix=b"/prod/flags", exact=True)
+        reads = {row.user: row.reads for row in one_key.rights}
+        assert (reads["deploy"], reads.get("app")) == (full, None)
 
 
 @async_test

@@ -1,4 +1,4 @@
-"""Implements the Rights RPC: who can access the keys under a prefix, and through which roles."""
+"""Implements the Rights RPC: who can access a key or a prefix, and through which roles."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class PrefixPermissionsHandler(InsightHandler):
 
     async def handle_local(self, request: pb.RightsRequest) -> pb.RightsResponse:
         store = await self.context.files.refresh()
-        return await run_in_time_slices(_list_permissions_for_prefix(store.reader, request.prefix))
+        return await run_in_time_slices(_list_permissions(store.reader, _get_span(request)))
 
     async def handle(self, request: pb.RightsRequest) -> pb.RightsResponse:
         response = await self.handle_local(request)
@@ -90,11 +90,16 @@ def _build_last_seen_response(times: Iterable[tuple[str, int]]) -> pb.RightsResp
     return pb.RightsResponse(rights=rows)
 
 
-def _list_permissions_for_prefix(
-    backend: BackendReader, prefix: bytes
+def _get_span(request: pb.RightsRequest) -> _KeySpan:
+    if request.exact:
+        return request.prefix, request.prefix + b"\0"
+    key, end = prefix_range(request.prefix)
+    return key, None if end == OPEN_RANGE_END else end
+
+
+def _list_permissions(
+    backend: BackendReader, requested: _KeySpan
 ) -> CooperativeTask[pb.RightsResponse]:
-    key, end = prefix_range(prefix)
-    requested = (key, None if end == OPEN_RANGE_END else end)
     access_by_role: dict[str, _RolePrefixAccess] = {
         ROOT: _RolePrefixAccess([requested], [requested])
     }

@@ -1,4 +1,4 @@
-// Who can read and write a prefix, and through which roles.
+// Who can read and write a key or a prefix, and through which roles.
 
 import { useQuery } from "../queries.js";
 import { commands } from "../commands.js";
@@ -18,25 +18,31 @@ const MAX_NAMES_PER_ROW = 3;
 const ACTIVE_WINDOW_MS = 60_000;
 
 export function Page() {
-  const { prefix = "" } = route.value.params;
+  const { prefix = "", key } = route.value.params;
   const { response: status } = useQuery("auth/status", {}, 30);
-  const state = useQuery("insight/rights", { prefix: encodeKey(prefix) }, 15);
+  const state = useQuery("insight/rights", key ? { prefix: encodeKey(key), exact: true } : { prefix: encodeKey(prefix) }, 15);
   const { response } = state;
   const trafficRequest = { range: "3600", limit: String(MAX_TRAFFIC_USERS), average: true };
   const traffic = useQuery("insight/traffic", status?.enabled ? trafficRequest : undefined, 30);
   if (status && !status.enabled) return html`<${AuthDisabledNotice} />`;
   const permissions = response && (response.rights ?? []);
   /** @param {string} text */
-  const search = (text) => navigate(buildUrlWithParams({ prefix: text }), { replace: true });
-  return html`<div class="tools"><${SearchField} label="Key or prefix" text=${prefix} onText=${search} /></div>
+  const search = (text) => navigate(buildUrlWithParams({ prefix: text, key: undefined }), { replace: true });
+  return html`<div class="tools"><${SearchField} label="Prefix" text=${prefix} onText=${search} /></div>
     <${StaleCopyNotice} />
     <${Section}
-      title=${html`Who can access ${prefix ? html`<span class="key">${revealSpaces(prefix)}</span>` : "any key"}`}
+      title=${html`Who can access ${describeKeys(key, prefix)}`}
       note=${permissions && `${permissions.length} of ${response.users ?? 0} users`}
     >
       <${DataState} state=${state}><${PermissionTable} permissions=${permissions} now=${state.at ?? 0} traffic=${traffic.response} /><//>
       ${response && html`<${DataState} state=${traffic} />`}
     <//>`;
+}
+
+/** @param {string | undefined} key @param {string} prefix */
+function describeKeys(key, prefix) {
+  if (!key && !prefix) return "any key";
+  return html`${key ? "the key" : "keys that start with"} <span class="key">${revealSpaces(key || prefix)}</span>`;
 }
 
 /**

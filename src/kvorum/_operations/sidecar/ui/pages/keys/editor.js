@@ -85,7 +85,7 @@ function DraftForm({ name, draft, newest, onSaved }) {
     <p role="alert">${message && html`<${SeverityIcon} severity="WARNING" /> ${message}`}</p>
     ${hasConflict &&
     html`<p>
-      The key has ${newest ? "changed" : "been deleted"} since you started editing.${" "}
+      The key ${newest ? "has changed" : describeDeletion(base)} since you started editing.${" "}
       <button type="button" class="link" onClick=${() => storeDraft(name, { ...draft, base: newest })}>Compare with the current value</button>
     </p>`}
     <h2>Your changes</h2>
@@ -93,6 +93,11 @@ function DraftForm({ name, draft, newest, onSaved }) {
       ? html`<p class="refused">The current value is ${isOmitted(base) ? "too large to compare" : "not text"}. Saving replaces all of it.</p>`
       : html`<${DiffView} lines=${diffLines(oldText ? oldText.split("\n") : [], newText.split("\n"))} />`}
   </form>`;
+}
+
+/** The history does not say why a key was deleted. @param {pb.KeyVersion} [base] */
+function describeDeletion(base) {
+  return base?.kv?.lease ? "has expired with its lease, or been deleted" : "has been deleted";
 }
 
 /** @param {string} text */
@@ -105,11 +110,13 @@ async function save(name, draft, value) {
   storeDraft(name, { ...draft, isSaving: true, message: "" });
   const refusal = draft.unconfirmed === undefined ? "Not saved" : "Your earlier attempt may have been saved, but this one was not";
   try {
-    if (await putIfUnchanged(name, value, draft.base)) {
+    const { isSaved, exists } = await putIfUnchanged(name, value, draft.base);
+    if (isSaved) {
       finishEditing(name);
       return;
     }
-    const reason = draft.unconfirmed === undefined ? "another client has changed the key" : "the key has changed";
+    const change = draft.unconfirmed === undefined ? "another client has changed the key" : "the key has changed";
+    const reason = exists ? change : `the key ${describeDeletion(draft.base)}`;
     updateDraft(name, { message: `${refusal}: ${reason}. Compare your text with the current value, then save again.` });
   } catch (error) {
     if (!(error instanceof RpcError)) throw error;
@@ -129,7 +136,7 @@ function finishEditing(name) {
 
 /**
  * Write a key if it still has the version that the user saw. Return whether it now has the value, which an earlier
- * attempt may have written.
+ * attempt may have written, and whether it exists.
  * @param {string} name @param {string} value in base64 @param {pb.KeyVersion} [base]
  */
 async function putIfUnchanged(name, value, base) {
@@ -141,5 +148,6 @@ async function putIfUnchanged(name, value, base) {
     failure: [{ request_range: { key } }],
   });
   const current = responses?.[0]?.response_range?.kvs?.[0];
-  return Boolean(succeeded || (current && (current.value ?? "") === value));
+  const isSaved = Boolean(succeeded || (current && (current.value ?? "") === value));
+  return { isSaved, exists: isSaved || Boolean(current) };
 }

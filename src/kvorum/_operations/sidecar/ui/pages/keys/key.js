@@ -7,11 +7,12 @@ import { isLocalStore, serverInfo, watch } from "../../gateway.js";
 import { SeverityIcon, Time, copyToClipboard, html } from "../../components.js";
 import { DataState } from "../../data_state.js";
 import { buildUrl, buildUrlWithParams, route } from "../../route.js";
-import { encodeKey, formatAge, formatCount, formatSize, revealSpaces, toNumber } from "../../format.js";
+import { encodeKey, formatAge, formatCount, formatSize, revealSpaces, shortenName, toNumber, unescapeKey } from "../../format.js";
 import { buildKeyUrl } from "./address.js";
 import { drafts } from "./drafts.js";
 import { Editor } from "./editor.js";
 import { useAnnotatedVersions } from "./history.js";
+import { useIsWriteDenied } from "./permission_denied.js";
 import { NEWEST_VERSION_COUNT, Versions } from "./versions.js";
 
 /** @typedef {import("./history.js").Version} Version */
@@ -31,16 +32,20 @@ export function KeyDetails({ name }) {
   useRefetchOnChange(request, response);
   const versions = useAnnotatedVersions(response, name);
   const current = versions[0]?.deleted ? undefined : versions[0];
-  const canWrite = serverInfo.mode === "write";
+  // The mode never changes, so the hook may depend on it.
+  const isDenied = serverInfo.mode === "write" && useIsWriteDenied(name);
+  const canWrite = serverInfo.mode === "write" && !isDenied;
+  const whyReadOnly = isDenied ? "Your roles do not allow writing this key" : "To enable editing, start this member with --ui=write";
   const isEditing = canWrite && edit && response;
   const editUrl = buildUrlWithParams({ edit: "yes" });
   return html`<header class="key-header">
       <a class="back" href=${buildKeyUrl(undefined)}>All keys</a>
-      <h1 class="key">${revealSpaces(name)}</h1>
+      <h1 class="key">${shortenName(revealSpaces(name))}</h1>
       <${CopyKeyButton} name=${name} />
-      ${!canWrite && html`<button type="button" class="button" disabled title="To enable editing, start this member with --ui=write">Read only</button>`}
+      ${!canWrite && html`<button type="button" class="button" disabled title=${whyReadOnly}>Read only</button>`}
       ${canWrite && response && !isEditing && html`<a class="button" href=${editUrl}>${current ? "Edit" : "Write"}</a>`}
     </header>
+    <${WholeName} name=${revealSpaces(name)} />
     <${DataState} state=${state}>
       ${!response && html`<p class="refused">Loading.</p>`}
       ${response && !versions.length && html`<p class="refused">This key does not exist.</p>`}
@@ -55,10 +60,16 @@ export function KeyDetails({ name }) {
 }
 
 /** @param {{ name: string }} props */
+function WholeName({ name }) {
+  if (shortenName(name) === name) return null;
+  return html`<details class="whole-name"><summary>Show the whole name</summary><span class="key">${name}</span></details>`;
+}
+
+/** @param {{ name: string }} props */
 function CopyKeyButton({ name }) {
   const [isCopied, setIsCopied] = useState(false);
   const handleClick = async () => {
-    await copyToClipboard(name);
+    await copyToClipboard(unescapeKey(name));
     setIsCopied(true);
     setTimeout(() => setIsCopied(false), 2000);
   };
@@ -111,7 +122,7 @@ function KeyMetadata({ versions, name }) {
       </div>`}
     <div><dt>Revision</dt><dd>${formatCount(kv?.mod_revision ?? 0)}</dd></div>
     ${!deleted && html`<div><dt>Lease</dt><dd>${lease ? html`<${Lease} id=${lease} />` : "none"}</dd></div>`}
-    ${!deleted && !isLocalStore && html`<div><dt>Access</dt><dd><a href=${buildUrl("users", { prefix: name })}>Who has access</a></dd></div>`}
+    ${!deleted && !isLocalStore && html`<div><dt>Access</dt><dd><a href=${buildUrl("users", { key: name })}>Who has access</a></dd></div>`}
   </dl>`;
 }
 

@@ -7,7 +7,7 @@ import { commands } from "../../commands.js";
 import { Command, Notice, SeverityIcon, html } from "../../components.js";
 import { DataState } from "../../data_state.js";
 import { decodeKey, formatList, revealSpaces } from "../../format.js";
-import { KeyRangeText, buildRangeUrl, classifyRange, listReadableRanges, overlapsPrefix } from "./range.js";
+import { KeyRangeText, buildRangeUrl, classifyRange, includesKey, listAllowedRanges, overlapsPrefix } from "./range.js";
 import { KeyTree } from "./tree.js";
 
 /** @typedef {import("./range.js").KeyRange} KeyRange */
@@ -30,17 +30,24 @@ export function ReadableKeys({ below, order }) {
     <${KeyTree} below=${isOnePrefix ? decodeKey(first.key) : below} ranges=${isOnePrefix ? undefined : ranges} order=${order} all=${0} />`;
 }
 
+/** Whether the user's roles are known not to allow writing a key. If they are not known, the member decides. @param {string} name */
+export function useIsWriteDenied(name) {
+  const { response } = useOwnPermissions();
+  return Boolean(response && !response.roles.includes("root") && !response.writable.some((range) => includesKey(range, name)));
+}
+
 /**
- * Return the user's roles, and the ranges that they allow reading.
- * @returns {{ response?: { roles: string[], readable: KeyRange[] }, rpcError?: import("../../gateway.js").RpcError }}
+ * Return the user's roles, and the ranges that they allow reading and writing.
+ * @returns {{ response?: { roles: string[], readable: KeyRange[], writable: KeyRange[] }, rpcError?: import("../../gateway.js").RpcError }}
  */
 function useOwnPermissions() {
-  const account = useQuery("auth/user/get", { name: user.value?.name ?? "" }, POLL_INTERVAL_SECONDS);
+  const account = useQuery("auth/user/get", user.value && { name: user.value.name }, POLL_INTERVAL_SECONDS);
   const roles = account.response?.roles ?? [];
-  const states = useQueries("auth/role/get", roles.map((role) => ({ role })), POLL_INTERVAL_SECONDS);
+  const states = useQueries("auth/role/get", (roles.includes("root") ? [] : roles).map((role) => ({ role })), POLL_INTERVAL_SECONDS);
   const missing = [account, ...states].find(({ response }) => !response);
   if (missing) return { rpcError: missing.rpcError };
-  return { response: { roles, readable: listReadableRanges(states.map(({ response = {} }) => response)) } };
+  const granted = states.map(({ response = {} }) => response);
+  return { response: { roles, readable: listAllowedRanges(granted, "READ"), writable: listAllowedRanges(granted, "WRITE") } };
 }
 
 /** @param {{ prefix: string, roles: string[], readable: KeyRange[] }} props */

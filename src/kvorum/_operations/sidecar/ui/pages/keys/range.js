@@ -28,9 +28,19 @@ export function overlapsPrefix({ key = "", range_end: end = "" }, prefixText) {
   return start.startsWith(prefix) || (start < prefix && (stop === OPEN_END || prefix < stop));
 }
 
-/** Return the ranges that some roles allow reading. @param {pb.Calls["auth/role/get"][1][]} roles @returns {KeyRange[]} */
-export function listReadableRanges(roles) {
-  const permissions = roles.flatMap(({ perm = [] }) => perm).filter(({ permType: kind }) => kind !== "WRITE");
+/** @param {KeyRange} range @param {string} keyText */
+export function includesKey({ key = "", range_end: end = "" }, keyText) {
+  const [start, stop, name] = [atob(key), atob(end), atob(encodeKey(keyText))];
+  return stop ? start <= name && (stop === OPEN_END || name < stop) : name === start;
+}
+
+/**
+ * Return the ranges that some roles allow reading, or writing.
+ * @param {pb.Calls["auth/role/get"][1][]} roles @param {"READ" | "WRITE"} access
+ * @returns {KeyRange[]}
+ */
+export function listAllowedRanges(roles, access) {
+  const permissions = roles.flatMap(({ perm = [] }) => perm).filter(({ permType: kind = "READ" }) => kind === access || kind === "READWRITE");
   const distinct = new Map(permissions.map(({ key, range_end: end }) => [`${key} ${end}`, { key, range_end: end }]));
   return [...distinct.values()];
 }

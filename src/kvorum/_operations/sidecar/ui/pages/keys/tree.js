@@ -8,7 +8,7 @@ import { outage, useQuery } from "../../queries.js";
 import { GrowthBars, Meter, html } from "../../components.js";
 import { CutOff, DataState } from "../../data_state.js";
 import { buildUrlWithParams, navigate, route } from "../../route.js";
-import { decodeKey, encodeKey, formatCount, formatGrowth, formatPercent, formatSize, revealSpaces, toNumber } from "../../format.js";
+import { decodeKey, encodeKey, formatCount, formatGrowth, formatPercent, formatSize, readLiterally, revealSpaces, shortenName, toNumber } from "../../format.js";
 import { buildKeyUrl } from "./address.js";
 import { KeyRangeText, classifyRange } from "./range.js";
 
@@ -116,10 +116,11 @@ function TreeLevel({ prefix, parent, from, depth, order, all }) {
   if (rpcError && !response) return html`<${MessageRow} depth=${depth}>${rpcError.isDenied ? "You do not have permission to see these keys." : formatSentence(rpcError.message)}<//>`;
   if (!last.current) return html`<${MessageRow} depth=${depth}>–<//>`;
   const rest = toNumber(keys) - nodes.reduce((sum, node) => sum + toNumber(node.keys), 0);
+  const isSelectedKeyCutOff = more && key !== "" && key.startsWith(prefix) && !nodes.some((node) => leadsTo(node, key));
   return html`<${Fragment}>
     ${rpcError && !outage.value && html`<${MessageRow} depth=${depth}><${DataState} state=${state} /><//>`}
     ${nodes.map((node) => html`<${TreeNode} key=${node.name} node=${node} prefix=${prefix} parent=${parent} depth=${depth} order=${order} all=${all} />`)}
-    ${!nodes.length && html`<${MessageRow} depth=${depth}>No keys have this prefix.<//>`}
+    ${!nodes.length && html`<${MessageRow} depth=${depth}><${NoMatches} /><//>`}
     ${more &&
     html`<${LoadMoreRow}
       key=${limit}
@@ -129,7 +130,32 @@ function TreeLevel({ prefix, parent, from, depth, order, all }) {
       to=${limit >= MAX_NAMES && response ? buildUrlWithParams({ below: prefix, from: decodeKey(nodes.at(-1)?.name), open: undefined }) : undefined}
       onMore=${() => setLimit(limit < 100 ? 100 : Math.min(MAX_NAMES, 3 * limit))}
     />`}
+    ${isSelectedKeyCutOff && html`<${SelectedBranch} prefix=${prefix} parent=${parent} depth=${depth} order=${order} all=${all} />`}
   <//>`;
+}
+
+/** Whether a name is a key, or a level that contains it. @param {pb.TreeNode} node @param {string} key */
+function leadsTo(node, key) {
+  const name = decodeKey(node.name);
+  return node.is_key ? key === name : key.startsWith(name);
+}
+
+/** The name that leads to the selected key, in a level that has not been loaded that far. @param {Omit<LevelProps, "from">} props */
+function SelectedBranch(props) {
+  const key = route.value.params["k"] ?? "";
+  const end = key.indexOf("/", props.prefix.length + 1) + 1;
+  const name = encodeKey(end ? key.slice(0, end) : key);
+  const { nodes: [first] = [], keys } = useQuery("insight/tree", { prefix: name, limit: "1" }, POLL_INTERVAL_SECONDS).response ?? {};
+  if (!first || (!end && first.name !== name)) return null;
+  return html`<${TreeNode} ...${props} node=${end ? { name, keys } : first} />`;
+}
+
+function NoMatches() {
+  const { below = "" } = route.value.params;
+  const literal = readLiterally(below);
+  return html`No keys have this prefix. The search matches only the start of a name.${" "}
+  ${literal !== decodeKey(encodeKey(below)) &&
+  html`It reads ${"\\x"} and two digits as one byte. <a href=${buildUrlWithParams({ below: literal })}>Search for the text as typed</a>`}`;
 }
 
 /** The keys that one permission covers. Only prefixes have levels and sizes. @param {{ range: KeyRange, order: Order }} props */
@@ -183,7 +209,7 @@ const CHEVRON_ICON = html`<svg class="icon" viewBox="0 0 14 14" width="12" heigh
 /** @param {Omit<LevelProps, "from"> & { node: pb.TreeNode, isNameOnly?: boolean }} props */
 function TreeNode({ node, prefix, parent, depth, order, all, isNameOnly }) {
   const name = decodeKey(node.name);
-  const label = revealSpaces(name.slice(getLevelPrefix(prefix).length) || name);
+  const label = shortenName(revealSpaces(name.slice(getLevelPrefix(prefix).length) || name));
   const isOpen = !node.is_key && getOpenPrefixes().some((item) => item.startsWith(name));
   const isSelected = node.is_key && route.value.params["k"] === name;
   const to = node.is_key ? buildKeyUrl(name) : buildToggleUrl(name, parent);

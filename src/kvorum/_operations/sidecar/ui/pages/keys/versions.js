@@ -101,6 +101,7 @@ function VersionView({ name, chosen, other }) {
     ${other && !other.version && html`<${LookupState} lookup=${other} />`}
     ${version && (!other || other.version || other.notice) && html`<${VersionContent} name=${name} version=${version} other=${other?.version} />`}
     ${version && html`<${GetCommand} name=${name} chosen=${version} />`}
+    ${version && !v && html`<p class="after quiet">This page's address always shows the newest version. <a href=${buildUrlWithParams({ v: version.id })}>Link to this version</a></p>`}
   </section>`;
 }
 
