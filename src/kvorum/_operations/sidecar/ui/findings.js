@@ -22,10 +22,10 @@ export function useDiagnosis() {
 
 /** Whether there is a diagnosis, but it may no longer be true. */
 export function useIsDiagnosisOld() {
-  const { response, at = 0, rpcError } = useDiagnosis();
+  const { response, at = 0, rpcError, isLate } = useDiagnosis();
   // Reading the clock directly would render the caller every second.
   const isOverdue = useMemo(() => computed(() => clock.value - at > MAX_AGE_SECONDS * 1000), [at]).value;
-  return Boolean(response && (isOverdue || rpcError || outage.value));
+  return Boolean(response && (isOverdue || isLate || rpcError || outage.value));
 }
 
 /** Return the findings that have not been resolved. */

@@ -50,7 +50,7 @@ function describeKeys(key, prefix) {
  * @param {{ extent: pb.Right["reads"], starts?: string[], ends?: string[], count?: string }} props
  */
 function Access({ extent = "NOTHING", starts = [], ends = [], count }) {
-  if (extent === "ALL") return "all";
+  if (extent === "ALL") return route.value.params["key"] ? "yes" : "all";
   if (extent === "NOTHING") return html`<span class="quiet">no</span>`;
   const ranges = starts.map((key, index) => html`<div><${KeyRangeText} range=${{ key, range_end: ends[index] }} /></div>`);
   const total = toNumber(count ?? starts.length);
