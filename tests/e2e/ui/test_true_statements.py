@@ -20,7 +20,7 @@ from tests.e2e.ui.fake_responses import (
 )
 
 if TYPE_CHECKING:
-    from tests.e2e.ui.browser import DashboardTab
+    from harness.dashboard.browser import DashboardTab
 
 TabFactory = Callable[..., "DashboardTab"]
 

@@ -144,8 +144,8 @@ def hang() -> None:
     _may_return.wait(HANG_SECONDS)
 
 
-def open_scheduler(site: Site) -> BackgroundScheduler:
-    store = KvorumJobStore(site.db, allow=["textwrap", __name__], at_least_once=["*"], ttl=TTL)
+def open_scheduler(site: Site, module: str = __name__) -> BackgroundScheduler:
+    store = KvorumJobStore(site.db, allow=["textwrap", module], at_least_once=["*"], ttl=TTL)
     scheduler = BackgroundScheduler(jobstores={"default": store}, timezone="Europe/Berlin")
     scheduler.start(paused=True)
     site.stack.callback(scheduler.shutdown)

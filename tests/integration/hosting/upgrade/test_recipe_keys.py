@@ -4,6 +4,7 @@ and left alone, and today's code writes nothing that the newest sample lacks."""
 from __future__ import annotations
 
 import json
+import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -168,8 +169,15 @@ def describe_job(job: Any) -> list[str]:
 
 
 @each_sample(formats.APSCHEDULER)
-def test_apscheduler_has_all_jobs_and_runs(site: Site, load: Any, name: str) -> None:
-    expected, scheduler = load(name), writers.open_scheduler(site)
+def test_apscheduler_has_all_jobs_and_runs(
+    site: Site, load: Any, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A job names its function's module, as it was called when the sample was written."""
+    expected = load(name)
+    functions = [function for _, _, function, *_ in expected["jobs"] if function.endswith(":hang")]
+    module = functions[0].partition(":")[0] if functions else writers.__name__
+    monkeypatch.setitem(sys.modules, module, writers)
+    scheduler = writers.open_scheduler(site, module)
     assert sorted(map(describe_job, scheduler.get_jobs())) == expected["jobs"]
     claimable = scheduler._lookup_jobstore("default")._claims._iter_claimable_jobs()
     assert [job.id for entry, job in claimable if "runs/" in entry.key] == expected["repeated"]
