@@ -7,6 +7,10 @@ position of its record, which is *published* while that position is not below th
 
 At any moment, all published records are those of the current revision. The member keeps that true
 in three phases: it withdraws the changed keys, sets the revision, and publishes the new records.
+
+The member raises the floor before it overwrites a record, and a reader looks at the floor after it
+has made its copy. That detects a torn copy, as long as the processor keeps these accesses in order.
+Python cannot promise that on ARM, so records also have a checksum.
 """
 
 from __future__ import annotations
@@ -43,6 +47,8 @@ does not exist, the version is 0."""
 
 _REORDERS_ACCESSES: Final = os.uname().machine != "x86_64"
 """Whether the processor may swap two loads, or two stores."""
+_MAX_CHECKED_BYTES: Final = MAX_RECORD_BYTES if _REORDERS_ACCESSES else 16 << 10
+"""The checksum leaves out a longer value, for which it would double the time of a read."""
 
 _HEAD: Final = struct.Struct(CHECKSUM.format + FIELDS.format[1:])
 _HEAD_BYTES: Final[int] = _HEAD.size
@@ -103,7 +109,7 @@ class RecordMemory:
             return None
         middle = start + _HEAD_BYTES + len(key)
         head, value = memory[start + _CHECKSUM_BYTES : middle], memory[middle : middle + size]
-        if extend_crc32c(crc32c(head), value) != checksum or not head.endswith(key):
+        if compute_checksum(head, value) != checksum or not head.endswith(key):
             return None
         return Record(slot, position, value, fields[4:])
 
@@ -119,14 +125,30 @@ class RecordMemory:
         return revision
 
 
+def compute_checksum(head: bytes, value: bytes) -> int:
+    checksum: int = crc32c(head)
+    return checksum if len(value) > _MAX_CHECKED_BYTES else extend_crc32c(checksum, value)
+
+
+def insert_barrier() -> None:
+    """Keep the processor from swapping earlier and later accesses to memory. Python has no barrier,
+    but a release that is followed by an acquisition works as one."""
+    lock = allocate_lock()
+    lock.acquire()
+    lock.release()
+    lock.acquire()
+
+
 def order_accesses() -> None:
-    """Keep the processor from swapping earlier and later accesses to memory, as ARM may. Python has
-    no barrier, but a release that is followed by an acquisition works as one."""
+    """Keep plain loads in order, and plain stores. x86 does that by itself."""
     if _REORDERS_ACCESSES:
-        lock = allocate_lock()
-        lock.acquire()
-        lock.release()
-        lock.acquire()
+        insert_barrier()
+
+
+def order_before_copy(value: bytes) -> None:
+    """Even x86 lets the stores of a large copy pass earlier ones."""
+    if len(value) > _MAX_CHECKED_BYTES:
+        insert_barrier()
 
 
 def get_memory_socket(client_socket: str) -> str:

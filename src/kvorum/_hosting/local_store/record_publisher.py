@@ -15,7 +15,6 @@ import socket
 from contextlib import ExitStack, suppress
 from typing import Final, NoReturn
 
-from google_crc32c import extend as extend_crc32c
 from google_crc32c import value as crc32c
 
 from kvorum._common.disk_errors import SHORTAGE_ERRNOS
@@ -34,9 +33,11 @@ from kvorum._common.record_memory import (
     SLOTS_PER_KEY,
     VALID_UNTIL,
     RecordMemory,
+    compute_checksum,
     get_memory_socket,
     make_greeting,
     order_accesses,
+    order_before_copy,
 )
 from kvorum._member.backend import BackendError
 from kvorum._member.mvcc.kv_codec import (
@@ -116,7 +117,7 @@ class RecordWriter(RecordMemory):
         created, modified, version = decode_revisions_and_version(record)
         lease = decode_lease_id(record)
         head = FIELDS.pack(position, len(key), len(value), created, modified, version, lease) + key
-        head = CHECKSUM.pack(extend_crc32c(crc32c(head), value)) + head
+        head = CHECKSUM.pack(compute_checksum(head, value)) + head
         size, start = len(head) + len(value), RING_START + position % RING_BYTES
         if size > MAX_RECORD_BYTES:
             return
@@ -127,6 +128,7 @@ class RecordWriter(RecordMemory):
                 return
         self._next_position += size
         self.words[FLOOR] = max(self.words[FLOOR], self._next_position - RING_BYTES)
+        order_before_copy(value)
         self.memory[start : start + len(head)] = head
         self.memory[start + len(head) : start + size] = value
         self.positions[self._take_slot(crc32c(key))] = position

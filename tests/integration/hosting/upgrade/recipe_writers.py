@@ -144,8 +144,9 @@ def hang() -> None:
     _may_return.wait(HANG_SECONDS)
 
 
-def open_scheduler(site: Site, module: str = __name__) -> BackgroundScheduler:
-    store = KvorumJobStore(site.db, allow=["textwrap", module], at_least_once=["*"], ttl=TTL)
+def open_scheduler(site: Site, *modules: str) -> BackgroundScheduler:
+    allow = ["textwrap", __name__, *modules]
+    store = KvorumJobStore(site.db, allow=allow, at_least_once=["*"], ttl=TTL)
     scheduler = BackgroundScheduler(jobstores={"default": store}, timezone="Europe/Berlin")
     scheduler.start(paused=True)
     site.stack.callback(scheduler.shutdown)

@@ -188,6 +188,19 @@ def test_torn_record_is_not_served(memory):
     assert memory.get(b"key") == b"value"
 
 
+def test_large_record_that_is_overwritten_during_its_copy_is_not_served(memory):
+    """Its checksum may not cover the value, so the reader has to look at the floor again."""
+
+    def overwrite(keys):
+        yield from keys
+        for number in range(layout.RING_BYTES // len(value) + 1):
+            memory.put(b"%d" % number, value)
+
+    memory.put(b"key", value := bytes(1 << 20))
+    assert memory.get(b"key") == value
+    assert memory.reader.read(overwrite([b"key"]), memory.timeline) is None
+
+
 def test_slot_that_is_ahead_of_its_record_is_not_served(memory):
     """On ARM, a reader may see the new position while an old record of the key is still there."""
     memory.put(b"key", b"old")
