@@ -144,8 +144,8 @@ def hang() -> None:
     _may_return.wait(HANG_SECONDS)
 
 
-def open_scheduler(site: Site, *modules: str) -> BackgroundScheduler:
-    allow = ["textwrap", __name__, *modules]
+def open_scheduler(site: Site, *functions: str) -> BackgroundScheduler:
+    allow = ["textwrap", __name__, *functions]
     store = KvorumJobStore(site.db, allow=allow, at_least_once=["*"], ttl=TTL)
     scheduler = BackgroundScheduler(jobstores={"default": store}, timezone="Europe/Berlin")
     scheduler.start(paused=True)

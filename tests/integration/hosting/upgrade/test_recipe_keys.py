@@ -175,9 +175,9 @@ def test_apscheduler_has_all_jobs_and_runs(
     """A job names its function's module, as it was called when the sample was written."""
     expected = load(name)
     functions = [function for _, _, function, *_ in expected["jobs"] if function.endswith(":hang")]
-    module = functions[0].partition(":")[0] if functions else writers.__name__
-    monkeypatch.setitem(sys.modules, module, writers)
-    scheduler = writers.open_scheduler(site, module)
+    for function in functions:
+        monkeypatch.setitem(sys.modules, function.partition(":")[0], writers)
+    scheduler = writers.open_scheduler(site, *functions)
     assert sorted(map(describe_job, scheduler.get_jobs())) == expected["jobs"]
     claimable = scheduler._lookup_jobstore("default")._claims._iter_claimable_jobs()
     assert [job.id for entry, job in claimable if "runs/" in entry.key] == expected["repeated"]
