@@ -139,6 +139,7 @@ def run_backup_commands(shell: UserShell, suggest: Suggestions, archive: str) ->
     shell.run(suggest.of_finding("BACK_UP_NOW"))
     listing = shell.run(suggest.of_finding("LIST_BACKUPS"))
     assert archive in listing
+    assert "signed with the key" in shell.run(suggest.of_page("listArchive", archive))
     shell.run(suggest.of_page("saveSnapshot"))
     source = {"archive": archive, "signingKeys": re.findall("[0-9a-f]{64}", listing)}
     member = {"name": f"-{AWKWARD}", "peer_urls": ["http://127.0.0.1:2380"]}

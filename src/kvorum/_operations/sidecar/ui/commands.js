@@ -175,7 +175,7 @@ export const commands = {
   defragment: () => ctl("defrag", [], ["--cluster"]),
 
   /** @param {string} archive */
-  listArchive: (archive) => `kvorumctl backup list ${arrangeWords([quote(archive)])}`,
+  listArchive: (archive) => ctl("backup list", [quote(archive)]),
   saveSnapshot: () => ctl("snapshot save", ["backup.db"]),
   /** @param {string} directory quoted, here and below */
   restoreSnapshot: (directory) => restoreInPlace(directory, (dataDir) => `kvorumutl restore-local backup.db --data-dir ${dataDir}`),
