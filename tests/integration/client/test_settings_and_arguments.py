@@ -16,6 +16,7 @@ import pytest
 
 from harness.certificates import CertificateAuthority, replace_cert_files, write_atomically
 from harness.free_ports import free_port
+from harness.hide_nonportable_apis import PORTABLE_MODE
 from harness.member_process import MemberFactory
 from kvorum import AsyncClient, Client, InvalidRequest, Key, Put, Unavailable
 from kvorum.client.blocking.managed_resource import ManagedResource
@@ -259,31 +260,40 @@ def test_settings_are_read_from_member_directory(
     assert resolve_settings() == ("http://a:1", "", "")
 
 
+def check_endpoints(env: pytest.MonkeyPatch, accepted: list[str], refused: list[str]) -> None:
+    for endpoints in accepted:
+        env.setenv("ETCDCTL_ENDPOINTS", endpoints)
+        Client().close()
+    for endpoints in refused:
+        env.setenv("ETCDCTL_ENDPOINTS", endpoints)
+        with pytest.raises(InvalidRequest, match="unset one of the two variables") as caught:
+            Client()
+        assert "hunter2" not in str(caught.value)
+
+
 def test_endpoints_must_belong_to_cluster_in_member_directory(
     clean_env: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    def check(accepted: list[str], refused: list[str]) -> None:
-        for endpoints in accepted:
-            clean_env.setenv("ETCDCTL_ENDPOINTS", endpoints)
-            Client().close()
-        for endpoints in refused:
-            clean_env.setenv("ETCDCTL_ENDPOINTS", endpoints)
-            with pytest.raises(InvalidRequest, match="unset one of the two variables") as caught:
-                Client()
-            assert "hunter2" not in str(caught.value)
-
-    check(accepted=["other:1"], refused=[])  # there is no member yet
+    check_endpoints(clean_env, accepted=["other:1"], refused=[])  # there is no member yet
     file = tmp_path / "kvorumctl.env"
     file.write_text("ETCDCTL_ENDPOINTS=http://a:2379\nKVORUM_MEMBERS=http://b:1,http://c:1\n")
-    check(
+    check_endpoints(
+        clean_env,
         accepted=["http://a:2379", "a", "new:1, c:1", "etcd://ada:x@b:1/app/"],
         refused=["a:1", "other:2379", "etcd://ada:hunter2@other:1"],
     )
 
+
+@pytest.mark.skipif(PORTABLE_MODE, reason="a local store needs Unix")
+def test_endpoints_must_belong_to_local_store_in_member_directory(
+    clean_env: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     (tmp_path / "local.id").touch()
+    file = tmp_path / "kvorumctl.env"
     file.write_text("ETCDCTL_ENDPOINTS=unix:///volume/run/kvorum.sock\n")
     clean_env.chdir(tmp_path)
-    check(
+    check_endpoints(
+        clean_env,
         accepted=["unix:///volume/run/kvorum.sock", "unix://run/kvorum.sock"],
         refused=["a:2379", "unix://other/run/kvorum.sock"],
     )
