@@ -399,6 +399,8 @@ def test_settings_of_redis_are_accepted(
         "CONNECTION_POOL_KWARGS": {"max_connections": 100, "retry_on_timeout": True},
         "SOCKET_CONNECT_TIMEOUT": 5,
         "PASSWORD": None,
+        "username": "",
+        "ssl": False,
         "serializer": None,
         "decode_responses": False,
     }

@@ -20,11 +20,12 @@ _IGNORED: Final = re.compile(
 """Options for pools and sockets. django-redis spells its own in capitals."""
 _NESTED: Final = ("connection_pool_kwargs", "redis_client_kwargs")
 _DEFAULT_CLIENT: Final = re.compile(r"django_redis\.client\.(default\.)?DefaultClient")
-_LOGIN: Final = re.compile(r"username|password|credential_provider")
 _ADVICE: Final = {
     "db": "A store has no numbered databases, so use a KEY_PREFIX",
     r"serializer\w*|compressor\w*|pickle_version": "Values are always pickled",
-    _LOGIN.pattern: "The login is part of LOCATION, as in kvorum://user:password@host/",
+    "username|password|credential_provider": (
+        "The login is part of LOCATION, as in kvorum://user:password@host/"
+    ),
     r"ssl\w*": "TLS is part of LOCATION, as in kvorums://host/?cacert=ca.crt",
     "max_entries|cull_frequency": "The store's quota limits the cache's size",
     r"client_class|sentinel\w*": "For several servers, list a cluster's members in LOCATION",
@@ -50,12 +51,10 @@ def _list_refused(options: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _is_harmless(name: str, value: object) -> bool:
-    if value is None or value is False:
-        return True
+    if value is None or value is False or value == "":
+        return True  # settings often take their values from variables that are not set
     if name == "client_class":
         return bool(_DEFAULT_CLIENT.fullmatch(str(value)))
-    if name == "ssl" or _LOGIN.fullmatch(name):
-        return not value  # settings often take these from variables that are not set
     return bool(_IGNORED.fullmatch(name))
 
 
