@@ -233,7 +233,7 @@ MEMBER = [
     ctl_command("member", "list", "-w", "table"),
     ctl_command("member", "list", "-w", "protobuf"),
 ]
-MEMBERSHIP = [
+_MEMBER_COMMANDS = [
     ctl_command("member", "remove", "1234"),
     ctl_command("member", "promote", "1234"),
     ctl_command("member", "update", "1234", _PEER_URLS_FLAG),
@@ -257,6 +257,11 @@ MEMBERSHIP = [
     ctl_command("member", "remove", "{late}"),
     ctl_command("member", "remove", "{late}"),
     ctl_command("member", "list"),
+]
+# etcd 3.5 responds to a change of its members before Raft knows that it was applied. Until then,
+# Raft drops the next change, which times out. A write in between rules that out.
+MEMBERSHIP = [
+    step for command in _MEMBER_COMMANDS for step in (command, ctl_command("put", "between", "1"))
 ]
 
 LOCK = [

@@ -246,7 +246,8 @@ def test_client_propagates_trace_context(
     assert server_spans >= {(f"{span.context.span_id:016x}", span.name) for span in client_spans}
     names = [span.name.rpartition("/")[2] for span in client_spans]
     assert names.count("Put") == 2
-    assert {"Range", "LeaseGrant", "Txn", "LeaseRevoke"} <= set(names)
+    # The lock's lease is granted within the span of its first transaction.
+    assert {"Range", "Txn", "LeaseRevoke"} <= set(names)
     assert "LeaseKeepAlive" not in names
     assert [
         span.attributes["rpc.response.status_code"]

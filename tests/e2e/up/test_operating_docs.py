@@ -16,7 +16,7 @@ import yaml
 
 import kvorum
 import kvorum._cli.up
-import kvorum._hosting.provisioning
+import kvorum._hosting
 import kvorum.embed
 from harness.doc_sections import read_command_blocks, read_first_column
 from harness.member_process import KVORUM_BINARY
@@ -37,7 +37,7 @@ def read_sources(directory: Path) -> str:
 
 
 def test_troubleshooting_messages_exist_in_source() -> None:
-    packages = kvorum._cli.up, kvorum.embed, kvorum._hosting.provisioning
+    packages = kvorum._cli.up, kvorum.embed, kvorum._hosting
     sources = "".join(read_sources(Path(package.__path__[0])) for package in packages)
     documented = read_first_column(TROUBLESHOOTING_PAGE, "`kvorum up` fails")
     assert len(documented) > 10
