@@ -81,7 +81,7 @@ def test_many_writers_leave_room_for_tasks_on_etcd(
 
 
 def test_full_store(member: MemberProcess, db: Client, make_cache: CacheFactory) -> None:
-    cache = make_cache(make_url(member.endpoint))
+    cache = make_cache(url := make_url(member.endpoint))
     cache.set_many({"counter": 1, "replaced": 1, "touched": 1, "deleted": 1})
     while has_room(db, Level.RESERVE, 1 << 20):
         db.put("other data", bytes(1 << 20))
@@ -89,6 +89,7 @@ def test_full_store(member: MemberProcess, db: Client, make_cache: CacheFactory)
     assert not cache.add("new", 1)
     with pytest.raises(QuotaExceeded):
         cache.incr("counter")
+    assert make_cache(url, OPTIONS={"IGNORE_EXCEPTIONS": True}).incr("counter") is None
     cache.set("replaced", 2)
     assert not cache.touch("touched", 1000)
     assert cache.delete("deleted")

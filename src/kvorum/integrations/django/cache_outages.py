@@ -18,7 +18,7 @@ from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import BaseCache
 
 from kvorum._toolkit.lowlevel import get_view
-from kvorum.client import Client, OutcomeUnknown, Unavailable
+from kvorum.client import Client, OutcomeUnknown, QuotaExceeded, Unavailable
 from kvorum.integrations import stores
 from kvorum.integrations.django.cache_entries import PAGE, choose_mark
 
@@ -52,6 +52,10 @@ _add_paused_until: Final[dict[stores.ResolvedStore, float]] = {}
 def _connect_for_reads(store: stores.ResolvedStore) -> Client:
     db = stores.connect(store, "")
     return db.with_options(timeout=min(get_view(db).timeout, _READ_TIMEOUT_SECONDS))
+
+
+def _log_failure(name: str, error: Exception) -> None:
+    log.warning("cache.%s has failed, and IGNORE_EXCEPTIONS is set: %s", name, error)
 
 
 class OutageFilter:
@@ -109,10 +113,12 @@ class OutageFilter:
             yield
         except (Unavailable, OutcomeUnknown) as error:
             if name not in _READS or self._store not in _paused_until:
-                log.warning("cache.%s has failed, and IGNORE_EXCEPTIONS is set: %s", name, error)
+                _log_failure(name, error)
             _paused_until[self._store] = monotonic() + _PAUSE_SECONDS
             if name == "add":
                 _add_paused_until[self._store] = monotonic() + _PAUSE_SECONDS
+        except QuotaExceeded as error:  # django-redis ignores a full Redis, too
+            _log_failure(name, error)
         else:
             _paused_until.pop(self._store, None)
             _add_paused_until.pop(self._store, None)
