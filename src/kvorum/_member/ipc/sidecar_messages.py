@@ -124,6 +124,9 @@ class ServerActivityReport(NamedTuple):
     """The other members that have sent anything in the last second."""
     members: list[ClusterMember] | None
     """All members, if they may have changed."""
+    leader: int
+    """0 if there is none. A sidecar that starts late may not receive the event of the election."""
+    is_leader: bool
 
 
 def decode_activity_report(message: tuple[Any, ...]) -> ServerActivityReport:

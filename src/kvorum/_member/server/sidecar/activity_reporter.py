@@ -118,6 +118,8 @@ class ActivityReporter:
                 if transport.was_heard_within(member.id, HEARD_SECONDS)
             ],
             list(map(tuple, self._cluster.sorted_members())) if self._members_changed else None,
+            self._raft.leader,
+            self._raft.is_leader,
         )
         self._members_changed = False
         self._reset_report()

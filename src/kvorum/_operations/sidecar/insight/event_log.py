@@ -169,6 +169,7 @@ class ClusterEventLog:
             handler = _EVENT_HANDLERS.get(event.kind)
             if handler is not None and event.outcome != OUTCOME_REJECTED:
                 handler(self, event)
+        self._leader = report.leader or self._leader
         self._record_outage_if_due(report.time)
         self._record_follower_contacts(report)
         self._is_already_logged = False
@@ -258,7 +259,7 @@ class ClusterEventLog:
     def _on_leader_changed(self, event: ClusterEvent) -> None:
         """Record that the leader has changed or been lost."""
         leader, term, is_self, _ = event.content
-        self._followers = FollowerContacts() if is_self else None
+        self._followers = None
         if not leader:
             self._leaderless_since = self._leaderless_since or event.time
             return
@@ -308,8 +309,9 @@ class ClusterEventLog:
             self.record(ClusterEventRecord(now, text, f"outage {name} {now}", member=name))
 
     def _record_follower_contacts(self, report: ServerActivityReport) -> None:
-        if self._followers is None:
+        if not report.is_leader:
             return
+        self._followers = self._followers or FollowerContacts()
         if report.members is not None:
             self._followers.keep_only({member.id for member in report.members})
         config = self._context.config

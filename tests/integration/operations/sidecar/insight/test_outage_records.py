@@ -21,6 +21,11 @@ from tests.integration.operations.sidecar.insight.blocking_insight_client import
 from tests.integration.operations.sidecar.insight.cluster_state_builders import make_report
 
 
+def observe(log: ClusterEventLog, time: float, leader: int, **fields: object) -> None:
+    fields = {"sequence": 2, "members": None, "events": [], "heard": [], **fields}
+    log.observe(Mock(time=time, leader=leader, is_leader=leader == 1, **fields))
+
+
 def make_log(*changes: tuple[float, int, int], sequence: int = 1) -> ClusterEventLog:
     """Return the log of member 1 after it has seen each time, leader and term."""
     context = Mock(started_at=5.0)
@@ -28,7 +33,7 @@ def make_log(*changes: tuple[float, int, int], sequence: int = 1) -> ClusterEven
     log = ClusterEventLog(context)
     for time, leader, term in changes:
         event = ClusterEvent(time, LEADER_CHANGED, (leader, term, leader == 1, False))
-        log.observe(Mock(sequence=sequence, time=time, members=None, events=[event], heard=[]))
+        observe(log, time, leader, sequence=sequence, events=[event])
     return log
 
 
@@ -55,20 +60,32 @@ def test_follower_that_was_cut_off_does_not_claim_that_there_was_no_leader() -> 
     assert list_texts(make_log((10, 2, 2), (20, 0, 2), (600, 3, 3)))[-1] == "3 became leader"
 
 
-def observe_followers(log: ClusterEventLog, heard: dict[float, list[int]]) -> list[str]:
-    """Report which members were heard at each time, and return the texts after the election."""
+def observe_followers(
+    log: ClusterEventLog, heard: dict[float, list[int]], leader: int = 1
+) -> list[str]:
+    """Report which members were heard at each time, and return the texts of the new events."""
+    earlier = len(log.events)
     for time, members in heard.items():
-        log.observe(Mock(sequence=2, time=time, members=None, events=[], heard=members))
-    return list_texts(log)[1:]
+        observe(log, time, leader, heard=members)
+    return list_texts(log)[earlier:]
 
 
-def test_leader_records_that_a_follower_went_down_and_returned() -> None:
+@pytest.mark.parametrize("elections", [[(10, 1, 2)], []], ids=["seen", "before the sidecar"])
+def test_leader_records_that_a_follower_went_down_and_returned(elections: list) -> None:
     heard = {11: [2, 3], 12: [2], 14: [2], 15: [2], 16: [2], 42: [2, 3], 43: [2, 3]}
-    assert observe_followers(make_log((10, 1, 2)), heard) == [
+    assert observe_followers(make_log(*elections), heard) == [
         "3 stopped responding to the leader, 1",
         "3 responds again, after 30 s",
     ]
-    assert observe_followers(make_log((10, 2, 2)), heard) == []
+    assert observe_followers(make_log((10, 2, 2)), heard, leader=2) == []
+
+
+def test_sidecar_that_has_missed_the_election_records_an_outage() -> None:
+    log = make_log()
+    observe(log, 10, leader=2)
+    observe(log, 20, leader=0, events=[ClusterEvent(20, LEADER_CHANGED, (0, 2, False, False))])
+    observe(log, 30, leader=0)
+    assert list_texts(log) == ["1 lost contact with the majority: writes through it fail"]
 
 
 def test_leader_that_was_frozen_blames_no_follower() -> None:
@@ -78,7 +95,7 @@ def test_leader_that_was_frozen_blames_no_follower() -> None:
 def test_removed_follower_is_not_called_silent() -> None:
     log = make_log((10, 1, 2))
     observe_followers(log, {11: [2]})
-    log.observe(Mock(sequence=2, time=12, members=[], events=[], heard=[]))
+    observe(log, 12, leader=1, members=[])
     assert observe_followers(log, {13: [], 20: []}) == []
 
 
