@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 _NUMBER_WORDS: Final = (
@@ -88,11 +88,6 @@ def format_fraction(fraction: float) -> str:
         if abs(fraction - exact) < 0.04:
             return word
     return format_percent(fraction)
-
-
-def median_low(values: Sequence[float]) -> float:
-    """Return the median, or the smaller of the two middle values."""
-    return sorted(values)[(len(values) - 1) // 2]
 
 
 def format_prefix(prefix: bytes) -> str:
