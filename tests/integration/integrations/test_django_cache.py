@@ -400,7 +400,7 @@ def test_settings_of_redis_are_accepted(
         "SOCKET_CONNECT_TIMEOUT": 5,
         "PASSWORD": None,
         "username": "",
-        "ssl": False,
+        "ssl": 0,
         "serializer": None,
         "decode_responses": False,
     }

@@ -51,7 +51,7 @@ def _list_refused(options: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _is_harmless(name: str, value: object) -> bool:
-    if value is None or value is False or value == "":
+    if not value and (name, value) != ("db", 0):
         return True  # settings often take their values from variables that are not set
     if name == "client_class":
         return bool(_DEFAULT_CLIENT.fullmatch(str(value)))
