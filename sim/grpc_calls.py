@@ -45,8 +45,8 @@ class UnlimitedMemory:
 
 
 class SimServerCall:
-    """The server side of a call. Implements the parts of `kvorum._wire.http2.Call` that the
-    handlers use."""
+    """The server side of a call. Implements the parts of
+    `kvorum._wire.http2.server.ServerCall` that the handlers use."""
 
     principal = ANONYMOUS
     token = None

@@ -8,6 +8,7 @@ on:
       - proto/**
       - src/kvorum/client/**
       - src/kvorum/recipes/**
+      - src/kvorum/_toolkit/**
       - src/kvorum/_wire/http2/**
       - src/kvorum/_wire/net/**
       - src/kvorum/_member/api/**

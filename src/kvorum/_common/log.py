@@ -1,7 +1,7 @@
 """The log: one JSON object per line, with the same keys as in etcd, so that etcd's log tools can
 read it.
 
-{"level":"info","ts":"2026-01-31T12:00:00.123456Z","caller":"server/member.py:88","msg":"...",...}
+{"level":"info","ts":"2026-01-31T12:00:00.123456Z","caller":"assembly/member.py:8","msg":"...",...}
 
 Fields are keyword arguments. A single underscore becomes a hyphen (``member_id`` becomes
 ``member-id``, as in etcd), and a double underscore becomes a single one. Durations are passed as
