@@ -14,8 +14,8 @@ from kvorum._cli.ctl.doctor.command import (
     compute_exit_code,
     format_diagnosis,
 )
-from kvorum._cli.ctl.doctor.diagnosis_collector import EXIT_UNKNOWN
 from kvorum._cli.ctl.doctor.releases import check_expected_release, check_own_release
+from kvorum._cli.ctl.doctor.skipped_checks import ALL_SIDECARS_LATE
 from kvorum._operations.sidecar.insight.rules.report_sanitizer import sanitize_member_report
 from kvorum._wire.pb import insightpb as pb
 from kvorum.version import VERSION
@@ -93,11 +93,25 @@ def test_release_cannot_contain_a_command() -> None:
 def test_release_of_embedded_member_is_verified(tmp_path: Path) -> None:
     env = {"KVORUM_DIR": str(tmp_path / "data")}
     with embed.local(tmp_path / "data"):
-        right = run_kvorumctl(["doctor", "--release", VERSION], b"", env)
+        right = run_kvorumctl(["doctor", "--release", f"v{VERSION}"], b"", env)
         wrong = run_kvorumctl(["doctor", "--release", "0.9.1"], b"", env)
-        empty = run_kvorumctl(["doctor", "--release", ""], b"", env)
     assert f"note     Release: {NEW} on " in right.out.decode()
     # A slow disk may cause a warning, or even another failure.
     assert b"Not every member reports" not in right.out
     assert b"FAILING  Not every member reports the release 0.9.1." in wrong.out
-    assert (wrong.code, empty.code) == (EXIT_FAILING, EXIT_UNKNOWN)
+    assert wrong.code == EXIT_FAILING
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("text", ["", "1.0.0-rc2", "0b365621", "latest"])
+def test_release_must_be_a_version(text: str) -> None:
+    result = run_kvorumctl(["doctor", "--endpoints=127.0.0.1:1", "--release", text], b"", {})
+    assert result.code == 128
+    assert "--release needs a version" in result.error
+
+
+def test_advice_to_wait_longer_keeps_the_verification() -> None:
+    diagnosis = diagnose_releases("")
+    diagnosis.findings.append(ALL_SIDECARS_LATE)
+    check_expected_release(diagnosis, VERSION)
+    assert diagnosis.findings[-1].command.endswith(f"=30s --release {VERSION}")

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
 from collections.abc import Iterator
@@ -26,7 +27,7 @@ from kvorum._cli.ctl.insight_client import format_short_time, message_to_dict
 from kvorum._cli.ctl.local_member_defaults import OTHER_MEMBERS_KEY
 from kvorum._cli.ctl.printer import check_output_format, print_json, write_stdout
 from kvorum._cli.framework.argparser import Invocation
-from kvorum._cli.framework.errors import CommandError
+from kvorum._cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum._common.stdio import escape_for_terminal
 from kvorum._hosting.provisioning.member_dir import find_local_member_dir
 from kvorum._hosting.provisioning.wait_reasons import load_wait_reason
@@ -51,6 +52,7 @@ _SEVERITY_LABELS: Final = {
 }
 _LABEL_STYLES: Final = {"ok": "green", "WARNING": "bold yellow", "FAILING": "bold red"}
 _LABEL_WIDTH: Final = 9
+_VERSION_PATTERN: Final = r"\d+\.\d+\.\d[\w.+]*"
 
 
 def run_doctor(invocation: Invocation) -> int:
@@ -82,11 +84,12 @@ def run_doctor(invocation: Invocation) -> int:
 
 
 def _get_expected_release(invocation: Invocation) -> str:
-    version: str = invocation["release"]
+    text: str = invocation["release"]
+    version = text.removeprefix("v")  # as in a Git tag
     # An unset variable in a script must not turn the check off.
-    if "release" in invocation.explicit_flags and not version[:1].isdigit():
+    if "release" in invocation.explicit_flags and not re.fullmatch(_VERSION_PATTERN, version):
         raise CommandError(
-            f'--release needs a version such as {VERSION}, not "{version}"', EXIT_UNKNOWN
+            f'--release needs a version such as {VERSION}, not "{text}"', EXIT_BAD_ARGS
         )
     return version
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvorum._operations.sidecar.insight.rules.commands import PATIENT_DOCTOR
 from kvorum._operations.sidecar.insight.rules.formatting import join_names
 from kvorum._operations.sidecar.insight.rules.member_outliers import format_release
 from kvorum._wire.pb import insightpb as pb
@@ -30,12 +31,16 @@ def check_expected_release(diagnosis: pb.DiagnoseResponse, version: str) -> None
     others = [member for member in diagnosis.members if _get_release(member) != expected]
     if not others:
         return
+    for finding in diagnosis.findings:
+        if finding.command == PATIENT_DOCTOR:
+            finding.command += f" --release {version}"
     # A member that is down may come back with any release.
     is_any_known = any(map(_get_release, others))
     advice = (
         "A member keeps its release until it restarts, even if you have installed another one."
         if is_any_known
-        else "Try again when all members respond, and ask one that runs Kvorum."
+        else "Try again when all members and their sidecars respond. A member of etcd cannot report"
+        " the releases of the others."
     )
     finding = pb.Finding(
         rule="expected-release",
