@@ -25,12 +25,16 @@ import os
 import shutil
 import sys
 import tempfile
+from collections import Counter
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+from xml.etree import ElementTree
 
 from harness.build_cache import ensure_virtualenv
+from harness.result_files import describe_run, write_result_file
 from harness.user_project import ROOT
-from tests.e2e.deploy.container_images import build_current_image
+from kvorum.version import VERSION
+from tests.e2e.deploy.container_images import build_current_image, run_command
 from tests.suites.kubelet.images import save_images
 from tests.suites.kubelet.isolation import CGROUPS, run_isolated
 from tests.suites.kubelet.node import CNI_PLUGINS, NODE_VARIABLE
@@ -67,6 +71,21 @@ def find_missing_prerequisites() -> list[str]:
     return [name for name, present in is_present.items() if not present]
 
 
+def summarize_report(report: Path) -> dict[str, Any]:
+    """Return the versions, and each scenario's outcome from pytest's report."""
+    outcomes = {"failure": "failed", "error": "failed", "skipped": "skipped"}
+    scenarios = {
+        case.attrib["name"]: next((outcomes[e.tag] for e in case if e.tag in outcomes), "passed")
+        for case in ElementTree.parse(report).iter("testcase")
+    }
+    kubernetes = run_command("kubelet", "--version").split()[-1].removeprefix("v")
+    return {
+        "versions": {"kvorum": VERSION, "kubernetes": kubernetes},
+        "counts": Counter(scenarios.values()),
+        "scenarios": dict(sorted(scenarios.items())),
+    }
+
+
 def main() -> int:
     parser = argparse.ArgumentParser("make kubelet", description=__doc__, allow_abbrev=False)
     parser.add_argument("--image", help="use this image from Podman instead of building one")
@@ -78,6 +97,7 @@ def main() -> int:
     if s3_bin is None:
         sys.exit(reason)
     print("Building the images. Compiling Kvorum takes several minutes.", flush=True)
+    result = describe_run()
     image = options.image or build_current_image()
     directory = Path(tempfile.mkdtemp(prefix="kvorum-node-"))
     save_images(image, directory / "images.tar")
@@ -90,8 +110,15 @@ def main() -> int:
         "KUBECONFIG": str(directory / "kubeconfig"),
         NODE_VARIABLE: str(directory),
     }
-    command = ["bash"] if options.shell else [sys.executable, *PYTEST.split(), *pytest_arguments]
+    report = directory / "junit.xml"
+    pytest = [sys.executable, *PYTEST.split(), f"--junitxml={report}", *pytest_arguments]
+    command = ["bash"] if options.shell else pytest
     code = run_isolated([sys.executable, "-m", "tests.suites.kubelet.node", *command], environment)
+    if report.exists():
+        result |= summarize_report(report) | {"arguments": sys.argv[1:], "passed": code == 0}
+        # Another image may be of any release, and pytest's arguments may select scenarios.
+        name = "kubelet-partial" if sys.argv[1:] else "kubelet"
+        print("Results:", write_result_file(name, result))
     if code:
         print(f"The logs are in {directory}/var/log, and the volumes in {directory}/volumes.")
     else:
