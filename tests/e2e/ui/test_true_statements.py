@@ -69,7 +69,7 @@ def test_figures_have_two_significant_digits(open_tab: TabFactory) -> None:
 
 def test_slow_diagnosis_is_out_of_date_and_no_outage(open_tab: TabFactory) -> None:
     tab = open_tab()
-    responses = make_cluster_responses(degraded=False) | {"insight/members": {}}
+    responses = make_cluster_responses(degraded=False) | {"maintenance/status": {}}
     tab.mock_responses(responses, clock_runs=True)
     page = tab.open("#/space")
     expect(page.get_by_role("heading", name="Database full in 41 days")).to_be_visible()
@@ -82,7 +82,7 @@ def test_slow_diagnosis_is_out_of_date_and_no_outage(open_tab: TabFactory) -> No
     tab.page.unroute("**/insight/diagnose")
     tab.open("#/members")
     page.route("**/insight/diagnose", lambda route: pending.append(route))
-    with page.expect_response("**/insight/members"):
+    with page.expect_response("**/maintenance/status"):
         page.clock.run_for(8000)
     expect(page.get_by_text("may be out of date")).to_be_visible()
     pending[-1].abort("timedout")

@@ -22,12 +22,14 @@ from playwright.sync_api import expect
 
 from harness.dashboard.ui_command import COMMAND, run_ui
 from harness.free_ports import find_free_port_range
+from harness.member_process import MemberFactory
 from harness.polling import wait_for
 from kvorum import Client, embed
 from kvorum._cli.ctl import ui
 from kvorum._cli.framework.errors import CommandError
 from kvorum.testing import Factory, Member
 from tests.e2e.ui.gateway_client import PASSWORD, call_gateway, enable_auth
+from tests.integration.cli.ctl.test_doctor_slow_sidecar import list_sidecars, pause, start_members
 
 if TYPE_CHECKING:
     from harness.dashboard.browser import DashboardTab
@@ -205,6 +207,24 @@ def test_page_tells_end_of_command_from_failure_of_member(
             expected = f"{member.name} is not responding"
         page.get_by_role("link", name="Size").click()  # this sends a request at once
         expect(page.locator(".notice")).to_contain_text(re.compile(expected))
+
+
+@pytest.mark.parametrize("has_proxy", [True, False])
+def test_frozen_sidecar_is_no_outage(
+    open_tab: TabFactory, members: MemberFactory, has_proxy: bool
+) -> None:
+    (member,) = start_members(members, 1)
+    url = f"http://{member.endpoint}"
+    with run_ui(f"--endpoints={url}") as link:
+        page = open_tab(link if has_proxy else url).open()
+        expect(page.get_by_role("heading", name="Writes work")).to_be_visible()
+        with pause(list_sidecars(member)):
+            outage = page.get_by_text("is not responding")
+            expect(
+                page.get_by_text("is too slow to provide this").or_(outage).first
+            ).to_be_visible()
+            assert outage.count() == 0
+            expect(page.get_by_role("heading", name="State unknown")).to_be_visible()
 
 
 def test_login_in_page_replaces_expired_token(kvorum_factory: Factory) -> None:

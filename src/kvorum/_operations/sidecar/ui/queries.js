@@ -59,6 +59,7 @@ class PolledQuery {
       if (this.intervalSeconds === Infinity && !this.isFinal(response)) this.due = Date.now() + RETRY_INTERVAL_SECONDS * 1000;
     } catch (error) {
       if (!(error instanceof RpcError)) throw error;
+      if (error instanceof NoResponseError && this !== probe && !this.isOvertaken) await sendProbe();
       this.recordFailure(error);
     } finally {
       this.isPending = false;
@@ -103,8 +104,15 @@ const queryCache = new Map();
 let requestBudget = 1;
 let requestCount = 0;
 let lastAnsweredRequest = 0;
-/** A cheap request, which tells a slow member from one that does not respond. */
-const probe = new PolledQuery("insight/members", { local: true }, Infinity);
+/** Tells a slow member from one that does not respond. The server answers it without its sidecar, and without a majority. */
+const probe = new PolledQuery("maintenance/status", {}, Infinity);
+let lastProbe = Promise.resolve();
+
+/** Send the probe, unless it is under way, and wait for its outcome. */
+function sendProbe() {
+  if (!probe.isPending) lastProbe = probe.send();
+  return lastProbe;
+}
 
 /**
  * Since when the member has not responded, by its clock, when to retry, by the browser's clock, and the last error.
@@ -199,7 +207,7 @@ function markLateQueries() {
   for (const { state } of late) {
     if (!state.peek().isLate) state.value = { ...state.peek(), isLate: true };
   }
-  if (!probe.isPending && !outage.peek() && late.some(({ isOvertaken }) => !isOvertaken)) probe.send();
+  if (!outage.peek() && late.some(({ isOvertaken }) => !isOvertaken)) sendProbe();
 }
 
 function pollNextQuery() {
