@@ -98,6 +98,23 @@ def test_traffic_that_was_not_recorded_is_not_called_absent(open_tab: TabFactory
     expect(tab.page.get_by_text("No requests.")).to_have_count(0)
 
 
+def test_users_are_unknown_without_the_state_of_authentication(open_tab: TabFactory) -> None:
+    timeout = (14, "etcdserver: request timed out")
+    responses = make_cluster_responses(degraded=False)
+    responses |= {"auth/status": timeout, "auth/user/list": timeout, "insight/rights": {}}
+    tab = open_tab()
+    tab.mock_responses(responses)
+    main = tab.open("#/users").locator("main")
+    expect(main).to_contain_text("request timed out")
+    expect(main).not_to_contain_text("0 users")
+    expect(main).not_to_contain_text("No user has access")
+
+    responses["auth/status"] = {}
+    tab.open("#/users")
+    expect(main).to_contain_text("Everyone can access all keys")
+    expect(main).not_to_contain_text("user add")
+
+
 def test_screen_readers_are_not_told_of_a_fault_that_has_ended(open_tab: TabFactory) -> None:
     responses = make_cluster_responses(degraded=False)
     tab = open_tab()

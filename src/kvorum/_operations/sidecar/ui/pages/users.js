@@ -19,8 +19,12 @@ const ACTIVE_WINDOW_MS = 60_000;
 
 export function Page() {
   const { prefix = "", key } = route.value.params;
-  const { response: status } = useQuery("auth/status", {}, 30);
-  const state = useQuery("insight/rights", key ? { prefix: encodeKey(key), exact: true } : { prefix: encodeKey(prefix) }, 15);
+  const { response: status, rpcError: statusError } = useQuery("auth/status", {}, 30);
+  const rights = useQuery("insight/rights", key ? { prefix: encodeKey(key), exact: true } : { prefix: encodeKey(prefix) }, 15);
+  // Permissions only apply if authentication is enabled, which a member cannot tell without a majority.
+  const isStatusKnown = status || statusError?.isDenied;
+  /** @type {typeof rights} */
+  const state = isStatusKnown ? rights : { rpcError: rights.rpcError ?? statusError };
   const { response } = state;
   const trafficRequest = { range: "3600", limit: String(MAX_TRAFFIC_USERS), average: true };
   const traffic = useQuery("insight/traffic", status?.enabled ? trafficRequest : undefined, 30);
@@ -92,14 +96,15 @@ function PermissionTable({ permissions, now, traffic }) {
 }
 
 function AuthDisabledNotice() {
-  const hasRoot = useQuery("auth/user/list", {}, 10).response?.users?.includes("root");
+  const state = useQuery("auth/user/list", {}, 10);
+  const hasRoot = state.response?.users?.includes("root");
   const [explanation, command] = hasRoot
     ? ["Authentication is disabled, so clients do not need a password.", commands.enableAuth()]
     : ["Anyone who can connect to the cluster can read and write all keys. Authentication needs the user root.", commands.addRoot()];
   return html`<${Notice} severity="UNKNOWN" title="Everyone can access all keys" explanation=${explanation}>
     <section class="part">
       <header><h2>To restrict access</h2></header>
-      <${Command} text=${command} />
+      <${DataState} state=${state}>${state.response && html`<${Command} text=${command} />`}<//>
     </section>
   <//>`;
 }
