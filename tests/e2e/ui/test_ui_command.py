@@ -209,6 +209,21 @@ def test_page_tells_end_of_command_from_failure_of_member(
         expect(page.locator(".notice")).to_contain_text(re.compile(expected))
 
 
+def test_commands_follow_the_command_to_another_member(
+    open_tab: TabFactory, kvorum_factory: Factory
+) -> None:
+    with kvorum_factory.cluster() as cluster:
+        first, second, _ = cluster.members
+        with run_ui(f"--endpoints={first.url},{second.url}") as link:
+            page = open_tab(link).open()
+            expect(page.get_by_role("heading", name="Writes work")).to_be_visible()
+            first.pause()
+            finding = page.get_by_role("listitem").filter(has_text=f"member replace {first.name}")
+            expect(finding).to_contain_text(
+                f"={second.url} kvorumctl member replace {first.name} on {second.name}"
+            )
+
+
 @pytest.mark.parametrize("has_proxy", [True, False])
 def test_frozen_sidecar_is_no_outage(
     open_tab: TabFactory, members: MemberFactory, has_proxy: bool

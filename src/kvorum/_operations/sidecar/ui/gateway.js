@@ -8,10 +8,22 @@ const REQUEST_TIMEOUT_SECONDS = 10;
 /** Timeout of a normal login in seconds. Without a quorum, a normal login never finishes. */
 const LOGIN_TIMEOUT_SECONDS = 4;
 
-/** The cluster and the member that serve this page, whether it may write, and what runs it. `directory` is quoted for a shell, and spaces separate the `endpoints`. */
-export const serverInfo = /** @type {{ cluster: string, member: string, mode: "read" | "write", endpoints: string, directory: string, manager: "" | "up" | "join" | "local" }} */ (
+const infoAtLoad = /** @type {{ cluster: string, member: string, mode: "read" | "write", endpoints: string, directory: string, manager: "" | "up" | "join" | "local" }} */ (
   /** @type {unknown} */ (document.documentElement.dataset)
 );
+const servingMember = signal(infoAtLoad.member);
+const servingEndpoints = signal(infoAtLoad.endpoints);
+
+/** The cluster and the member that serve this page, whether it may write, and what runs it. `directory` is quoted for a shell, and spaces separate the `endpoints`. */
+export const serverInfo = {
+  ...infoAtLoad,
+  get member() {
+    return servingMember.value;
+  },
+  get endpoints() {
+    return servingEndpoints.value;
+  },
+};
 /** Whether this is a store of `embed.local`, which has no peers, certificates, users or archive. */
 export const isLocalStore = Boolean(serverInfo.directory);
 
@@ -121,7 +133,10 @@ export async function callRpc(method, request = {}, { timeoutSeconds = REQUEST_T
   syncClock(response.headers.get("Date"));
   syncProxy(response.headers);
   const body = parseJson(text);
-  if (response.ok && body) return /** @type {pb.Calls[M][1]} */ (body);
+  if (response.ok && body) {
+    syncServingMember(body);
+    return /** @type {pb.Calls[M][1]} */ (body);
+  }
   if (response.status > 500 && !body) throw explainBadGateway(response.headers, text);
   const rpcError = new RpcError(Number(body?.code ?? -1), String(body?.message ?? text.trim()));
   // The member treats a guest's requests as anonymous, and refuses some of them. Logging in again would not help.
@@ -186,6 +201,16 @@ function parseJson(text) {
 function syncClock(date) {
   const measuredOffsetMs = Date.parse(date ?? "") + 500 - Date.now();
   if (Math.abs(measuredOffsetMs - clockOffsetMs) > 1500) clockOffsetMs = measuredOffsetMs;
+}
+
+/** `kvorumctl ui` turns to another member if one fails. Commands must not go to the old one. @param {pb.MembersResponse} response any response */
+function syncServingMember({ header, members = [] }) {
+  const { name, client_urls: urls } = members.find(({ id }) => id && id === header?.member_id) ?? {};
+  if (!name || name === servingMember.peek()) return;
+  batch(() => {
+    servingMember.value = name;
+    servingEndpoints.value = urls?.join(" ") ?? "";
+  });
 }
 
 /** Notice `kvorumctl ui`, and follow its login. @param {Headers} headers of a response */
