@@ -242,6 +242,18 @@ def test_frozen_sidecar_is_no_outage(
             expect(page.get_by_role("heading", name="State unknown")).to_be_visible()
 
 
+def test_page_says_that_local_store_is_stopped(open_tab: TabFactory, tmp_path: Path) -> None:
+    with ExitStack() as store:
+        store.enter_context(embed.local(tmp_path / "store"))
+        with run_ui(KVORUM_DIR=str(tmp_path / "store")) as link:
+            page = open_tab(link).open()
+            expect(page.get_by_role("heading", name="Writes work")).to_be_visible()
+            store.close()
+            notice = page.locator(".notice")
+            expect(notice).to_contain_text("is stopped. It runs while a program")
+            expect(notice).not_to_contain_text(re.compile("not responding|Errno|member"))
+
+
 def test_login_in_page_replaces_expired_token(kvorum_factory: Factory) -> None:
     with kvorum_factory.member(bcrypt_cost=4) as member:
         token = enable_auth(member)

@@ -64,7 +64,7 @@ def apply_local_member_defaults(invocation: Invocation, environ: Mapping[str, st
             raise CommandError(str(error), EXIT_BAD_ARGS) from None
         # To a monitoring program, doctor's exit code 1 would mean that the store still works.
         is_doctor = invocation.path[-1].name == "doctor"
-        _check_local_store_runs(
+        check_local_store_runs(
             environ[DIR_ENV_VAR], EXIT_BAD_CONNECTION if is_doctor else EXIT_ERROR
         )
     elif "ETCDCTL_ENDPOINTS" in environ:
@@ -88,7 +88,8 @@ def apply_local_member_defaults(invocation: Invocation, environ: Mapping[str, st
     ]
 
 
-def _check_local_store_runs(directory: str, exit_code: int) -> None:
+def check_local_store_runs(directory: str, exit_code: int) -> None:
+    """Raise `CommandError` if the directory has a store of ``embed.local`` that is not running."""
     if find_directory_mode(directory) is not DirectoryMode.LOCAL:
         return
     try:

@@ -29,10 +29,11 @@ import httptools
 
 from kvorum._cli.ctl.connection import Connection, require_args
 from kvorum._cli.ctl.insight_client import VISIT, override_flags
-from kvorum._cli.ctl.local_member_defaults import OTHER_MEMBERS_KEY
+from kvorum._cli.ctl.local_member_defaults import OTHER_MEMBERS_KEY, check_local_store_runs
 from kvorum._cli.framework.argparser import Invocation
 from kvorum._cli.framework.errors import EXIT_BAD_CONNECTION, CommandError
 from kvorum._common import errors
+from kvorum._common.member_env_file import DIR_ENV_VAR
 from kvorum._wire.net.dialer import Dialer
 from kvorum._wire.net.urls import URL
 from kvorum._wire.pb import etcdserverpb, insightpb
@@ -58,6 +59,8 @@ has had no effect."""
 _PROXY_HEADER: Final = b"\r\nKvorum-Proxy: running"
 _LAST_PROXY_HEADER: Final = b"\r\nKvorum-Proxy: ending"
 """With these, the page can tell the end of this command from a member's failure."""
+_STORE_STOPPED_HEADER: Final = b"\r\nKvorum-Proxy: store-stopped"
+"""A local store stops with its last program, which is no failure."""
 
 _Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -100,6 +103,8 @@ class _Upstream:
         self._settings = connection.session.settings
         self._anonymous = Connection(override_flags(invocation, user=""))
         self._names = [*connection.endpoints, *invocation.explicit_flags.get(OTHER_MEMBERS_KEY, ())]
+        uses_directory = OTHER_MEMBERS_KEY in invocation.explicit_flags
+        self._directory = os.environ.get(DIR_ENV_VAR) if uses_directory else None
         # These credentials offer no HTTP/2, unlike those that a connection has used.
         tls = connection.tls.load_credentials() if self._settings.credentials else None
         self._dialer = Dialer(tls)
@@ -121,6 +126,17 @@ class _Upstream:
                 if request.method != b"GET":
                     break
         raise failure
+
+    def explain_unavailable(self, error: Unavailable) -> tuple[str, bytes]:
+        """Return the text and the header line that tell the page why there is no response."""
+        try:
+            if self._directory:
+                check_local_store_runs(self._directory, EXIT_BAD_CONNECTION)
+        except CommandError as stopped:
+            reason = str(stopped)
+            return f"{reason[:1].upper()}{reason[1:]}.", _STORE_STOPPED_HEADER
+        advice = "If the cluster has other members by now, run kvorumctl ui again."
+        return f"{error.message.removesuffix('.')}.\n{advice}", _PROXY_HEADER
 
     def describe_login(self) -> bytes:
         """Return the header lines that tell the page who is logged in."""
@@ -197,14 +213,13 @@ class _Proxy:
             request.body = await reader.readexactly(int(request.headers.get(b"content-length", 0)))
             try:
                 head, member = await self._upstream.send(request)
+            except Unavailable as error:
+                _write_error(writer, "502 Bad Gateway", *self._upstream.explain_unavailable(error))
+                return
             except Error as error:
-                text = error.message
-                if isinstance(error, Unavailable):
-                    advice = "If the cluster has other members by now, run kvorumctl ui again."
-                    text = f"{text.removesuffix('.')}.\n{advice}"
                 is_fatal = error.message == errors.AuthFailed.message  # the password has changed
                 header = _LAST_PROXY_HEADER if is_fatal else _PROXY_HEADER
-                _write_error(writer, "502 Bad Gateway", text, header)
+                _write_error(writer, "502 Bad Gateway", error.message, header)
                 if is_fatal:
                     self.failure = error
                     self.stopped.set()

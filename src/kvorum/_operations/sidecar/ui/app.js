@@ -101,6 +101,7 @@ function OutageNotice() {
   });
   const dataAgeText = lastResponseTime.value ? `This page shows data from ${formatTimeOfDay(lastResponseTime.value)}.` : `Since ${formatTimeOfDay(since)}.`;
   if (error?.isProxyGone) return html`<${ProxyGoneNotice} error=${error} dataAgeText=${dataAgeText} />`;
+  if (error?.isStopped) return html`<${Notice} severity="UNKNOWN" title=${error.message} explanation="${error.detail} ${dataAgeText}" />`;
   return html`<${Notice} severity="UNKNOWN" title=${error?.message} explanation="${dataAgeText} Retrying in ${secondsLeft} s.">
     ${error?.detail && html`<${Unknown}>${error.detail}<//>`}
     <section class="part">

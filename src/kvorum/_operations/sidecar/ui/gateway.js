@@ -70,10 +70,11 @@ export class RpcError extends Error {
 
 /** There was no response from the member. The message says who has failed. */
 export class NoResponseError extends RpcError {
-  /** @param {string} message @param {{ isProxyGone?: boolean, detail?: string }} [cause] `isProxyGone`: `kvorumctl ui` may be at fault */
-  constructor(message, { isProxyGone = false, detail = "" } = {}) {
+  /** @param {string} message @param {{ isProxyGone?: boolean, isStopped?: boolean, detail?: string }} [cause] `isProxyGone`: `kvorumctl ui` may be at fault. `isStopped`: a local store does not run */
+  constructor(message, { isProxyGone = false, isStopped = false, detail = "" } = {}) {
     super(StatusCode.unavailable, message);
     this.isProxyGone = isProxyGone;
+    this.isStopped = isStopped;
     this.detail = detail;
   }
 }
@@ -158,6 +159,7 @@ function explainFailedFetch(error) {
 
 /** @param {Headers} headers of a proxy's own response @param {string} text its body */
 function explainBadGateway(headers, text) {
+  if (headers.get("Kvorum-Proxy") === "store-stopped") return new NoResponseError("The store is not running", { isStopped: true, detail: text.trim() });
   if (headers.get("Kvorum-Proxy") !== "ending") {
     return new NoResponseError(`${serverInfo.member} is not responding`, { detail: hasProxy ? `kvorumctl ui reports: ${text.trim()}` : "" });
   }
