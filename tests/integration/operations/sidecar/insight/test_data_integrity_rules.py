@@ -60,6 +60,30 @@ def test_summary_shows_whether_members_have_same_data(
     assert result.answer == expected
 
 
+@pytest.mark.parametrize(
+    "third",
+    [
+        make_unresponsive_report("n3"),
+        make_report("n3", secondhand=True),
+        make_integrity_report("n3", agreed=NOW_MS - DAY_MS),
+    ],
+    ids=["silent", "without a report", "cut off"],
+)
+def test_summary_names_who_was_compared(third: pb.MemberReport) -> None:
+    assert summarize_data_consistency(make_cluster_state(N1, N2, third)) == pb.Fact(
+        answer="n1 and n2 have the same data", detail="compared 1\xa0s ago, unknown for n3"
+    )
+
+
+def test_last_member_has_nobody_to_agree_with() -> None:
+    cluster = make_cluster_state(N1, *map(make_unresponsive_report, ("n2", "n3")))
+    assert summarize_data_consistency(cluster) == pb.Fact(
+        severity=pb.UNKNOWN,
+        answer="Members cannot be compared",
+        detail="they last agreed 1\xa0s ago",
+    )
+
+
 @pytest.mark.parametrize(("outlier", "has_command"), [(N3, False), (ETCD_MEMBER, True)])
 def test_diverged_member_is_named(outlier: pb.MemberReport, has_command: bool) -> None:
     """A command is suggested only for an etcd member, because Kvorum members repair themselves."""

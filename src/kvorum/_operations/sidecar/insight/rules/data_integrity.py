@@ -40,7 +40,7 @@ def summarize_data_consistency(cluster: ClusterState) -> pb.Fact | None:
     if len(cluster.members) < 2 or not reports:
         return None
     agreed_at = max(report.agreed for report in reports)
-    ago = f"{format_age(max(1.0, (cluster.now - agreed_at) / 1000))} ago"
+    ago = _format_time_since(cluster, agreed_at)
     if cluster.diverged_members or get_corrupt_alarm_member_ids(cluster):
         detail = f"they last agreed {ago}" if agreed_at else ""
         return pb.Fact(severity=pb.FAILING, answer="Members have different data", detail=detail)
@@ -52,10 +52,26 @@ def summarize_data_consistency(cluster: ClusterState) -> pb.Fact | None:
         if len(reports) == len(cluster.responsive_members)
         else 2 * SECONDS_PER_DAY
     )
-    if cluster.now - agreed_at > 1000 * limit:
+    oldest = cluster.now - 1000 * limit
+    compared = [member for member in cluster.responsive_members if _was_compared(member, oldest)]
+    if agreed_at < oldest or len(compared) < 2:
         detail = f"they last agreed {ago}"
         return pb.Fact(severity=pb.UNKNOWN, answer="Members cannot be compared", detail=detail)
+    if others := [member.name for member in cluster.members if member not in compared]:
+        return pb.Fact(
+            answer=f"{join_names(member.name for member in compared)} have the same data",
+            detail=f"compared {ago}, unknown for {join_names(others)}",
+        )
     return pb.Fact(answer="Members have the same data", detail=f"compared {ago}")
+
+
+def _was_compared(member: pb.MemberReport, since: int) -> bool:
+    """An etcd member does not report this, but takes part in the others' scrubs."""
+    return member.release == "etcd" or member.integrity.agreed >= since
+
+
+def _format_time_since(cluster: ClusterState, time: int) -> str:
+    return f"{format_age(max(1.0, (cluster.now - time) / 1000))} ago"
 
 
 def check_data_divergence(cluster: ClusterState) -> Iterator[pb.Finding]:
