@@ -42,7 +42,9 @@ class _Tally:
     set_aside: int = 0
     waiting_since: float = inf
     holdings: list[pb.Holding] = field(default_factory=list[pb.Holding])
-    """One for each live worker that serves the queue."""
+    """One for each live worker that serves the queue, or still holds some of its tasks."""
+    workers: int = 0
+    """The live workers that take new tasks from the queue."""
 
 
 def survey(store: StoreKeys, prefix: bytes) -> Survey:
@@ -203,6 +205,7 @@ class _Census:
                 holding.ClearField("running")
             worker.holds.append(holding)
             self._tallies[queue].holdings.append(holding)
+            self._tallies[queue].workers += queue in queues
 
     def iter_reports(self) -> Iterator[QueueReport]:
         for name, tally in self._tallies.items():
@@ -217,10 +220,10 @@ class _Census:
                 delayed=tally.delayed + sum(holding.delayed for holding in holdings),
                 failed=tally.failed,
                 set_aside=tally.set_aside,
-                workers=len(holdings) if is_known else None,
+                workers=tally.workers if is_known else None,
             )
             since = [Moment(0, tally.waiting_since)] if tally.waiting else []
-            may_be_served = holdings or not is_known
+            may_be_served = tally.workers or not is_known
             yield QueueReport(queue, since, None if may_be_served else self._last_departure)
 
 

@@ -149,6 +149,16 @@ def test_only_a_backlog_without_a_worker_is_reported(db: Client, app: TaskKeys, 
 
 
 @pytest.mark.realtime
+def test_worker_that_only_holds_a_task_does_not_serve_its_queue(db: Client, app: TaskKeys) -> None:
+    """As after ``cancel_consumer``."""
+    app.add("q", age=HOUR)
+    delayed = app.add("q", folder=None, eta=int(time.time()) + HOUR)
+    app.start_worker("w", ["r"], claims=[delayed])
+    (queue,) = (one for one in count(db).queues if one.name == b"q")
+    assert (queue.workers, queue.delayed, queue.unserved_age > 0) == (0, 1, True)
+
+
+@pytest.mark.realtime
 def test_worker_that_polls_is_seen_by_its_last_job(db: Client) -> None:
     queue = Queue(db, "app-mails")
     queue.put_many(["a", "b"])
