@@ -12,6 +12,7 @@ from kvorum.testing import Member
 from tests.e2e.ui.fake_responses import (
     DEGRADED_TIME,
     HEALTHY_TIME,
+    SPACE_RESPONSE,
     Json,
     encode_base64,
     make_cluster_responses,
@@ -113,6 +114,15 @@ def test_users_are_unknown_without_the_state_of_authentication(open_tab: TabFact
     tab.open("#/users")
     expect(main).to_contain_text("Everyone can access all keys")
     expect(main).not_to_contain_text("user add")
+
+
+def test_growth_names_the_time_that_it_is_based_on(open_tab: TabFactory) -> None:
+    space = SPACE_RESPONSE | {"since": make_timestamp("10:20")}
+    tab = open_tab()
+    tab.mock_responses(make_cluster_responses(degraded=False) | {"insight/space": space})
+    main = tab.open("#/space").locator("main")
+    expect(main).to_contain_text("Growth is a forecast from only 2 min of data.")
+    expect(main).not_to_contain_text("last hour")
 
 
 def test_screen_readers_are_not_told_of_a_fault_that_has_ended(open_tab: TabFactory) -> None:

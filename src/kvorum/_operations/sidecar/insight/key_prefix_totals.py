@@ -122,6 +122,18 @@ def compute_subtree_sizes(sizes: Mapping[Prefix, float]) -> dict[bytes, float]:
     return result
 
 
+def compute_own_sizes(subtree_sizes: Mapping[Prefix, float]) -> dict[Prefix, float]:
+    """Return the part of each name's total that no longer name accounts for."""
+    result = dict(subtree_sizes)
+    for name, size in subtree_sizes.items():
+        ancestor = get_parent_prefix(name)
+        while ancestor is not None and ancestor not in result:
+            ancestor = get_parent_prefix(ancestor)
+        if ancestor is not None:
+            result[ancestor] = max(0.0, result[ancestor] - size)
+    return result
+
+
 def sum_under_prefixes(
     totals: Mapping[Prefix, SumT], prefixes: Iterable[bytes], factory: Callable[[], SumT]
 ) -> dict[bytes, SumT]:

@@ -56,6 +56,7 @@ class SpaceUsageScan:
     def __init__(self, store: StoreReader, used: int, revisions: Mapping[int, int]) -> None:
         self.sizes = PrefixSizeTable()
         self.sample = RevisionSample()
+        self.used = used
         self.revisions = revisions
         self.freed = dict.fromkeys(revisions, 0)
         self.revision, self.compacted = store.rev, store.compact_rev

@@ -36,14 +36,22 @@ from kvorum._operations.sidecar.insight.prefix_sizes import (
     estimate_size_on_disk,
 )
 from kvorum._operations.sidecar.insight.sidecar_context import StoreProvider
-from kvorum._operations.sidecar.insight.space_scan import RevisionSample, SpaceUsageScan
+from kvorum._operations.sidecar.insight.space_scan import (
+    LARGE_KEY_DIVISOR,
+    RevisionSample,
+    SpaceUsageScan,
+)
 
 FIRST_SCAN_DELAY_SECONDS: Final = 10.0
 """Seconds between the start and the first scan, because a starting member is busy."""
 IDLE_FACTOR: Final = 200.0
 """Minimum pause after a scan, as a multiple of the time that its steps took."""
 MIN_SCAN_INTERVAL_SECONDS: Final = 60.0
-"""Minimum pause after a scan, unless history has been compacted since."""
+"""Minimum pause after a scan, unless its result is out of date."""
+MAX_UNLISTED_FRACTION: Final = 0.1
+MIN_UNLISTED_BYTES: Final = 1 << 20
+"""Only a scan gives a key its own entry. Its result is out of date once keys without one have added
+this share of the database, and at least this many bytes."""
 
 MAX_SAMPLED_PREFIXES: Final = 128
 """Maximum number of prefixes whose earlier sizes are kept."""
@@ -121,6 +129,8 @@ class SpaceUsageTracker:
         self.last_scan: SpaceUsageScan | None = None
         self._scan: SpaceUsageScan | None = None
         self._scan_seconds, self._has_failed = 0.0, False
+        self._unlisted_bytes = 0.0
+        """What keys without an entry of their own have added since the last scan."""
         self._sampled_revision = 0
         """The newest revision that was added as part of a sample."""
         self._next_scan_at = self._rested_at = self._clock() + FIRST_SCAN_DELAY_SECONDS
@@ -134,11 +144,18 @@ class SpaceUsageTracker:
 
     @property
     def is_estimated(self) -> bool:
-        """Whether writes were sampled, or history was compacted, since the last scan started."""
+        """Whether writes were sampled since the last scan started, or its result is out of date."""
         last = self.last_scan
         return last is not None and (
-            self._sampled_revision > last.revision or self.files.store.compact_rev != last.compacted
+            self._sampled_revision > last.revision
+            or self._is_out_of_date(last, self.files.store.compact_rev)
         )
+
+    def _is_out_of_date(self, scan: SpaceUsageScan, compacted: int) -> bool:
+        """Writes are added as they happen, but only a scan shows what a compaction has removed, and
+        which keys have become large."""
+        max_unlisted = max(MIN_UNLISTED_BYTES, MAX_UNLISTED_FRACTION * scan.used)
+        return scan.compacted != compacted or self._unlisted_bytes > max_unlisted
 
     @property
     def counted_compaction(self) -> int:
@@ -193,9 +210,10 @@ class SpaceUsageTracker:
         key = decode_key(record)
         name = truncate_key(key)
         parent_prefix = get_parent_prefix(name)
-        self.sizes.add(
-            name if parent_prefix is None or name in self.sizes else parent_prefix, delta
-        )
+        if parent_prefix is not None and name not in self.sizes:
+            name = parent_prefix
+            self._unlisted_bytes += delta.size
+        self.sizes.add(name, delta)
         self.sample.add(revision, delta.size)
         if self._scan is not None:
             self._scan.on_key_changed(key, revision, delta)
@@ -225,11 +243,11 @@ class SpaceUsageTracker:
 
     def _sample_prefix_sizes(self, now: float) -> None:
         totals = {name: ScalarSum(total.size) for name, total in self.sizes.items()}
-        merge_smallest_totals(totals, MAX_SAMPLED_PREFIXES, get_parent_prefix)
+        largest_merged = merge_smallest_totals(totals, MAX_SAMPLED_PREFIXES, get_parent_prefix)
         sizes = {name: total.size for name, total in totals.items()}
-        self.prefix_samples.append(
-            PrefixSizeSample(now, compute_subtree_sizes(sizes), min(sizes.values(), default=0.0))
-        )
+        largest_unlisted = sum(sizes.values()) / LARGE_KEY_DIVISOR
+        min_size = max(largest_merged, largest_unlisted, self.sizes.max_error)
+        self.prefix_samples.append(PrefixSizeSample(now, compute_subtree_sizes(sizes), min_size))
 
     def advance_scan(self, seconds: float) -> None:
         """Continue a scan for this many seconds, if one is due."""
@@ -250,8 +268,7 @@ class SpaceUsageTracker:
 
     def _is_scan_due(self, revision: int, compacted: int) -> bool:
         last = self.last_scan
-        # Writes are added as they happen, but only a scan shows what a compaction has removed.
-        if last is not None and last.compacted != compacted:
+        if last is not None and self._is_out_of_date(last, compacted):
             return self._clock() >= min(self._rested_at, self._next_scan_at)
         has_changed = last is None or last.revision != revision
         return has_changed and self._clock() >= self._next_scan_at
@@ -286,6 +303,7 @@ class SpaceUsageTracker:
         self._next_scan_at = max(self._rested_at, now + MIN_SCAN_INTERVAL_SECONDS)
         self._scan, self.last_scan = None, scan
         self.sizes, self.sample = scan.sizes, scan.sample
+        self._unlisted_bytes = 0.0
         is_first = self.scanned_at is None
         self.scanned_at = self.unix_time()
         if is_first:

@@ -52,6 +52,42 @@ def test_only_growing_prefix_grows_like_the_database(tmp_path: Path) -> None:
     assert view.estimate_daily_growth(b"/logs/") == pytest.approx(view.total_growth)
 
 
+def test_new_key_that_fills_the_database_is_counted_early(tmp_path: Path) -> None:
+    harness = SpaceTrackerHarness(tmp_path)
+    tracker, store = harness.tracker, harness.store
+    harness.put(b"load/x", MIB)
+    harness.run_full_scan()
+    for _ in range(4):
+        harness.put(b"big", MIB)
+    assert tracker.is_estimated
+
+    # The clock advances whenever it is read, here by ten seconds in all.
+    assert any(tracker.has_work(store.rev, store.compact_rev) for _ in range(10_000))
+    harness.run_full_scan()
+    assert b"big" in tracker.sizes
+    assert not tracker.is_estimated
+
+
+def test_finding_says_that_its_sizes_are_not_final() -> None:
+    full = make_report("n1", alarms=["NOSPACE"], db_size=8 * GIB, db_size_in_use=8 * GIB)
+    largest = [pb.PrefixSize(prefix=b"load/x", live=GIB)]
+    space = pb.SpaceResponse(counted=1, live=8 * GIB, largest=largest, estimated=True)
+    [finding] = get_findings("full", full, space=space)
+    assert "under load/x. This may change when the keys are counted again." in finding.figures
+
+
+@pytest.mark.parametrize("other_key", [b"small", b"load/x"])
+def test_growing_key_is_not_hidden_by_all_keys(tmp_path: Path, other_key: bytes) -> None:
+    harness = SpaceTrackerHarness(tmp_path)
+    harness.put(other_key, 1 if other_key == b"small" else MIB)
+    harness.backend.commit_now()
+    harness.run_full_scan()
+    harness.put(b"big", MIB // 2)
+    harness.backend.commit_now()
+    harness.run_full_scan()
+    assert PrefixGrowthView(harness.tracker).find_fastest_growing(5) == [b"big"]
+
+
 def estimate_rate(size_at: Callable[[int], int], now: int, available: int = GIB) -> float | None:
     samples = [DbSizeSample(time, size_at(time), 0) for time in range(0, now, 5)]
     return estimate_growth_rate(samples, DbSizeSample(now, size_at(now), 0), available)

@@ -10,6 +10,7 @@ from typing import Any, Final
 from kvorum._member.ipc.key_truncation import Prefix
 from kvorum._operations.sidecar.insight.handlers.base import FanOutHandler
 from kvorum._operations.sidecar.insight.key_prefix_totals import (
+    compute_own_sizes,
     compute_subtree_sizes,
     select_top_prefixes,
     sum_under_prefixes,
@@ -95,7 +96,7 @@ class PrefixGrowthView:
 
     def find_fastest_growing(self, limit: int) -> list[Prefix]:
         """Return the prefixes that grow the most."""
-        gains = {name: self._get_gain(name) for name in self.sizes}
+        gains = compute_own_sizes({name: self._get_gain(name) for name in self.sizes})
         return sorted(select_top_prefixes(gains, limit), key=lambda name: -self._get_gain(name))
 
     def is_size_accurate(self, prefix: bytes) -> bool:

@@ -131,7 +131,10 @@ def describe_contents(cluster: ClusterState) -> str:
         for row in space.users
         if row.size >= min_size and is_safe_name(row.user)
     ]
-    return " ".join(format_as_sentence(join_names(parts)) for parts in (prefixes, users) if parts)
+    sentences = [format_as_sentence(join_names(parts)) for parts in (prefixes, users) if parts]
+    if sentences and space.estimated:
+        sentences.append("This may change when the keys are counted again.")
+    return " ".join(sentences)
 
 
 def _suggest_step_with_autopilot(cluster: ClusterState) -> tuple[str, str]:

@@ -1,6 +1,6 @@
 // What fills the database, what grows, and how to free space.
 
-import { useQuery } from "../queries.js";
+import { clock, useQuery } from "../queries.js";
 import { useDiagnosis, useFindings, useIsDiagnosisOld } from "../findings.js";
 import { commands } from "../commands.js";
 import { AdviceText, ChoiceLinks, Command, GrowthBars, Prefix, Section, SeverityIcon, html } from "../components.js";
@@ -11,6 +11,7 @@ import { decodeKey, formatAge, formatCount, formatGrowth, formatPercent, formatS
 
 const POLL_INTERVAL_SECONDS = 6;
 const MAX_ROWS = 50;
+const HOUR_SECONDS = 3600;
 
 /**
  * @typedef {object} UsageCategory
@@ -122,13 +123,22 @@ function SpaceUsage({ response }) {
 }
 
 /** Say what the rows by prefix are based on. @param {pb.SpaceResponse} response */
-function describePrefixes({ prefixes = [], estimated, growth }) {
+function describePrefixes(response) {
+  const { prefixes = [], estimated } = response;
   const notes = [
     prefixes.length >= MAX_ROWS && `Only the first ${MAX_ROWS} are shown.`,
-    estimated && "Sizes are estimated.",
-    growth === undefined ? "Growth is known after 10 minutes." : "Each prefix's share of the growth is from the last hour.",
+    estimated && "Sizes are estimated, and new keys may be missing until the next count.",
+    describeGrowth(response),
   ];
   return notes.filter(Boolean).join(" ");
+}
+
+/** @param {pb.SpaceResponse} response */
+function describeGrowth({ growth, since }) {
+  if (growth === undefined) return "Growth is known after 10 minutes.";
+  const recordedSeconds = (clock.peek() - toNumber(since)) / 1000;
+  if (recordedSeconds < HOUR_SECONDS) return `Growth is a forecast from only ${formatAge(recordedSeconds)} of data.`;
+  return "Each prefix's share of the growth is from the last hour.";
 }
 
 /** @param {{ response?: pb.SpaceResponse, bySize: boolean }} props */
