@@ -18,6 +18,7 @@ from kvorum._operations.sidecar.insight.traffic_history import (
     TrafficCostTotals,
     TrafficGroupKey,
     UsageBySender,
+    get_latency_bucket,
     make_traffic_period,
 )
 from kvorum._operations.sidecar.insight.traffic_recorder import TrafficRecorder
@@ -56,6 +57,21 @@ async def test_restarted_member_is_averaged_over_the_time_of_the_others() -> Non
     # The area under the line is the same 2,000 puts.
     past = [value for value in response.lines[0].values[:-1] if value > 0]
     assert sum(past) * response.step == pytest.approx(2000)
+
+
+@pytest.mark.parametrize("age", [5, 25])
+@async_test
+async def test_latency_of_a_request_is_not_plotted_again_later(age: int) -> None:
+    handler = make_handler(0, 0, 0)
+    for start in range(NOW - 30, NOW, INTERVAL_SECONDS):
+        usages = make_usage(1) if start == NOW - age else {}
+        for usage in usages.values():
+            usage.times = {get_latency_bucket(0.043): 1}
+        handler.insight.traffic.history.add(start, INTERVAL_SECONDS, usages, [])
+    response = await handler.handle_local(pb.TrafficRequest(range=300, until=NOW * 1000))
+    (line,) = (line for line in response.lines if line.quantity == pb.Line.SECONDS)
+    assert max(line.values) == pytest.approx(0.043, rel=0.15)
+    assert (line.values[-1] > 0) == (age == INTERVAL_SECONDS)
 
 
 def list_addresses(usages: UsageBySender) -> set[str]:

@@ -88,15 +88,15 @@ class TrafficHandler(FanOutHandler):
         now = self.context.unix_time()
         until = int(request.until / 1000 or now)
         time_grid = make_time_grid(request.range or SECONDS_PER_HOUR, until, now)
-        rates, has_data = self._compute_rates(until)
+        rates, has_data = self._compute_rates(until, SECONDS_PER_MINUTE)
+        # A rate fades with age, but a quantile does not: one old request would decide it.
+        latest_rates, _ = self._compute_rates(until, min(time_grid.step, SECONDS_PER_MINUTE))
         response = pb.TrafficResponse(start=time_grid.start * 1000, step=time_grid.step)
         for filtered in (False, True) if _has_filters(request) else (False,):
             filters = request if filtered else pb.TrafficRequest()
             series = self._build_series(time_grid, filters)
-            current = TrafficCostTotals()
-            for sender, usage in rates.items():
-                if matches_filters(sender, filters):
-                    current.add(usage)
+            current = _sum_matching(rates, filters)
+            current.times = _sum_matching(latest_rates, filters).times
             response.recorded[:] = series.covered_seconds
             series.set_last_point(current, has_data=has_data)
             response.lines.extend(
@@ -114,14 +114,14 @@ class TrafficHandler(FanOutHandler):
         self._add_slowest_calls(response, request, time_grid)
         return response
 
-    def _compute_rates(self, until: int) -> tuple[UsageBySender, bool]:
-        """Return what each sender sends per second at the end of the range, and whether that is
-        known."""
+    def _compute_rates(self, until: int, seconds: int) -> tuple[UsageBySender, bool]:
+        """Return what each sender sends per second in the last ``seconds`` of the range, and
+        whether that is known."""
         traffic = self.insight.traffic
         periods = [
             period
             for period in traffic.get_recent_intervals()
-            if until - SECONDS_PER_MINUTE < period.end <= until + INTERVAL_SECONDS
+            if until - seconds < period.end <= until + INTERVAL_SECONDS
         ]
         if not periods:
             minutes = traffic.history.minutes
@@ -249,6 +249,13 @@ def matches_filters(
         and (ignore == "method" or filters.method in ("", sender.method))
         and (ignore == "prefix" or sender.prefix.startswith(filters.prefix))
     )
+
+
+def _sum_matching(usages: UsageBySender, filters: pb.TrafficRequest) -> TrafficCostTotals:
+    total = TrafficCostTotals()
+    for usage in _filter_usage(usages, filters).values():
+        total.add(usage)
+    return total
 
 
 # Tables
