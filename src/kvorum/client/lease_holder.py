@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import fcntl
 import os
-import secrets
 import weakref
 from collections.abc import Iterator
 from contextlib import suppress
+from random import SystemRandom
 from typing import Final
 
 from kvorum._common.close_on_fork import fork_lock
@@ -71,7 +71,9 @@ class LeaseHolder:
 
     def _lock_new_file(self) -> None:
         """The member may lock the file first, and then deletes it. The caller tries again."""
-        first_id = (1 + secrets.randbits(_ID_BITS - LEASE_COUNTER_BITS)) << LEASE_COUNTER_BITS
+        first_id = (
+            1 + SystemRandom().getrandbits(_ID_BITS - LEASE_COUNTER_BITS)
+        ) << LEASE_COUNTER_BITS
         fd = os.open(self._path(first_id), os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         self._ids = iter(())
         try:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from statistics import fmean
 from time import monotonic
 from typing import Final
 
@@ -83,7 +82,7 @@ class Room:
             except AccessDenied:  # a producer need not be allowed to read jobs
                 continue
             if jobs := folder.select(page.found.values()):
-                first = fmean(len(job.raw) for job in jobs) + OVERHEAD_BYTES
+                first = sum(len(job.raw) for job in jobs) / len(jobs) + OVERHEAD_BYTES
                 total += page.counts[0] * min(first, self._added_bytes / self._added_jobs)
         return int(total)
 

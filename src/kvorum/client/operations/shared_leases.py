@@ -7,10 +7,10 @@ from the lifetime and the date. Clocks only choose the ID: the server says wheth
 
 from __future__ import annotations
 
+from _blake2 import blake2b  # hashlib has the same function, but takes long to load OpenSSL
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from hashlib import blake2b
-from secrets import randbits
+from random import SystemRandom
 from time import time
 from typing import Any, Final, TypeAlias
 
@@ -86,7 +86,7 @@ class SharedLeasePool:
                 ends_at = asked_at + found.TTL - ttl
                 return _Allowance(lease_id, ends_at, _KEYS_PER_COUNT, (period, node))
             else:
-                node = 2 * node + randbits(1)
+                node = 2 * node + SystemRandom().getrandbits(1)
         return None
 
     def discard(self, ttl: int) -> None:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterat
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from kvorum._toolkit.aio.call_context import RecipeCallContext, check_client_type
 from kvorum._toolkit.job_queue.adding import Addition, Producer
@@ -19,7 +19,6 @@ from kvorum._toolkit.job_queue.requests import count_jobs, get_bounds, read
 from kvorum._toolkit.job_queue.retries import Retries
 from kvorum._toolkit.job_queue.room import allow_reserve
 from kvorum._toolkit.layouts.job_queue import QueueKeys
-from kvorum._toolkit.listing.operations import JobOperations
 from kvorum._toolkit.listing.pages import PAGE_ITEMS, QueuePage
 from kvorum._toolkit.lowlevel import (
     MAX_RETRY_DELAY_SECONDS,
@@ -47,6 +46,9 @@ from kvorum.client import (
     Unavailable,
 )
 from kvorum.recipes.claim_types import Job
+
+if TYPE_CHECKING:
+    from kvorum._toolkit.listing.operations import JobOperations
 
 T = TypeVar("T")
 
@@ -108,7 +110,12 @@ class AsyncQueue(Generic[V]):
         self._producer = Producer(keys, hints)
         self._retries = Retries(keys, hints.room, attempts, delay)
         self._finder = Finder(keys, hints, self._retries)
-        self._operations = JobOperations(name)
+
+    @property
+    def _operations(self) -> JobOperations:
+        from kvorum._toolkit.listing.operations import JobOperations  # few programs list jobs
+
+        return JobOperations(self._keys.name)
 
     def _start_call(self, timeout: float | None = None) -> RecipeCallContext:
         description = f"the queue {self._keys.name!r}"

@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from kvorum._toolkit.blocking.call_context import RecipeCallContext, check_client_type
 from kvorum._toolkit.job_queue.adding import Addition, Producer
@@ -21,7 +21,6 @@ from kvorum._toolkit.job_queue.requests import count_jobs, get_bounds, read
 from kvorum._toolkit.job_queue.retries import Retries
 from kvorum._toolkit.job_queue.room import allow_reserve
 from kvorum._toolkit.layouts.job_queue import QueueKeys
-from kvorum._toolkit.listing.operations import JobOperations
 from kvorum._toolkit.listing.pages import PAGE_ITEMS, QueuePage
 from kvorum._toolkit.lowlevel import (
     MAX_RETRY_DELAY_SECONDS,
@@ -50,6 +49,9 @@ from kvorum.client import (
     Unavailable,
 )
 from kvorum.recipes.claim_types import Job
+
+if TYPE_CHECKING:
+    from kvorum._toolkit.listing.operations import JobOperations
 
 T = TypeVar("T")
 
@@ -111,7 +113,12 @@ class Queue(Generic[V]):
         self._producer = Producer(keys, hints)
         self._retries = Retries(keys, hints.room, attempts, delay)
         self._finder = Finder(keys, hints, self._retries)
-        self._operations = JobOperations(name)
+
+    @property
+    def _operations(self) -> JobOperations:
+        from kvorum._toolkit.listing.operations import JobOperations  # few programs list jobs
+
+        return JobOperations(self._keys.name)
 
     def _start_call(self, timeout: float | None = None) -> RecipeCallContext:
         description = f"the queue {self._keys.name!r}"
