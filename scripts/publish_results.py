@@ -131,12 +131,20 @@ def render_injected_bugs(results: Results) -> str:
     )
 
 
+def render_kubelet(result: Result) -> str:
+    verdict = "passed" if result["passed"] else "**failed**"
+    return (
+        f"The last run [{verdict}](../results/kubelet.json): {format_count(result['counts'])}"
+        f" ({result['date']}, {format_versions(result, 'kvorum')})."
+    )
+
+
 def describe_release(result: Result) -> str:
     return f"{result['versions']['kvorum']}, on {result['date']}"
 
 
 def render_test_summary(results: Results) -> str:
-    """Return the README's table of the results of other projects' tests."""
+    """Return the README's table of the results of etcd's suites and of Kubernetes."""
     suites, kubernetes = results["conformance-kvorum"], results["kubernetes-kvorum"]
     rows = [
         [f"etcd's `{name}` suite", format_count(counts), describe_release(suites)]
@@ -151,6 +159,9 @@ def render_test_summary(results: Results) -> str:
     version = kubernetes["versions"]["kubernetes"]
     label = f"A Kubernetes {version} control plane, without nodes"
     rows.append([label, outcome, describe_release(kubernetes)])
+    node = results["kubelet"]
+    outcome = format_count(node["counts"]) if node["passed"] else "**Failed**"
+    rows.append(["The Helm chart and `embed.join` on one node", outcome, describe_release(node)])
     return format_table(["Test", "Result", "Tested release"], rows)
 
 
@@ -166,6 +177,7 @@ def render_files() -> dict[Path, str]:
         "docs/evaluate/how-kvorum-is-tested.md": {
             "conformance": render_comparison(results, "conformance"),
             "kubernetes": render_comparison(results, "kubernetes"),
+            "kubelet": render_kubelet(results["kubelet"]),
             "injected-bugs": render_injected_bugs(results),
         },
     }

@@ -44,7 +44,7 @@ def test_pages_and_charts_are_up_to_date() -> None:
         assert path.read_text() == text, f"{path.name} is out of date: run `make results`"
 
 
-@pytest.mark.parametrize("name", ["conformance-kvorum", "kubernetes-kvorum"])
+@pytest.mark.parametrize("name", ["conformance-kvorum", "kubernetes-kvorum", "kubelet"])
 def test_readme_shows_failed_run(name: str) -> None:
     results = load_results(PUBLISHED_DIR)
     results[name]["passed"] = False
@@ -57,7 +57,7 @@ def test_readme_says_which_release_was_tested() -> None:
         "date": "2000-01-01",
         "versions": {"kvorum": "0.9", "kubernetes": "1"},
     }
-    assert render_test_summary(results).endswith("| 0.9, on 2000-01-01 |")
+    assert "leaders | 0.9, on 2000-01-01 |" in render_test_summary(results)
 
 
 def test_figures_of_a_local_store_are_medians_with_their_conditions() -> None:
