@@ -134,8 +134,8 @@ def render_injected_bugs(results: Results) -> str:
 def render_kubelet(result: Result) -> str:
     verdict = "passed" if result["passed"] else "**failed**"
     return (
-        f"The last run [{verdict}](../results/kubelet.json): {format_count(result['counts'])}"
-        f" ({result['date']}, {format_versions(result, 'kvorum')})."
+        f"The run of {result['date']} [{verdict}](../results/kubelet.json), with"
+        f" {format_versions(result, 'kvorum')}. Of its scenarios, {format_count(result['counts'])}."
     )
 
 
