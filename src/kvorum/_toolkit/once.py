@@ -10,7 +10,7 @@ makes, and sends the transaction again if there is none.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from secrets import token_hex
+from os import urandom
 from time import monotonic
 from typing import Final
 
@@ -108,7 +108,7 @@ class Once:
         witness: Put | None = None,
     ) -> None:
         if witness is None:
-            witness = Put(f"{fence.key}-receipt", token_hex(8), ttl=fence.put.ttl)
+            witness = Put(f"{fence.key}-receipt", urandom(8).hex(), ttl=fence.put.ttl)
             ops = (witness, *ops)
         assert witness in ops
         self._fence, self._witness, self._ops = fence, witness, ops

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.realtime
     ("statement", "unwanted"),
     [
         ("from kvorum import Client", {"asyncio", "hashlib", "ssl"}),
-        ("import kvorum.recipes", {"statistics", "kvorum._toolkit.task_queue"}),
+        ("import kvorum.recipes", {"hashlib", "statistics", "kvorum._toolkit.task_queue"}),
     ],
 )
 def test_slow_modules_are_not_imported(

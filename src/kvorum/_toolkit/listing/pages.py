@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, TypeAlias
-from urllib.parse import quote, unquote
 
 from kvorum._toolkit.keys import Folder
 from kvorum._toolkit.listing.reads import Read, Reading
@@ -77,6 +76,8 @@ class Row(NamedTuple):
 
 
 def format_cursor(section: str, leaf: str) -> str:
+    from urllib.parse import quote  # every program with a recipe loads this module
+
     return f"{section}:{quote(leaf, errors='surrogateescape')}"
 
 
@@ -113,6 +114,8 @@ def read_rows(
 
 
 def _parse_cursor(sections: Sequence[Section], cursor: str | None) -> tuple[int, str]:
+    from urllib.parse import unquote
+
     if not cursor:
         return 0, ""
     names = [section.name for section in sections]

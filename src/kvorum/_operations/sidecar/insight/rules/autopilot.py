@@ -10,7 +10,6 @@ unless the member that takes them says otherwise.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from statistics import median_low
 from typing import Final, NamedTuple
 
 from kvorum._member.ipc.autopilot_action import (
@@ -26,6 +25,7 @@ from kvorum._operations.sidecar.insight.rules.formatting import (
     format_duration,
     format_percent,
     format_size,
+    median_low,
 )
 from kvorum._operations.sidecar.insight.rules.quota import (
     QUOTA_WARNING_FRACTION,

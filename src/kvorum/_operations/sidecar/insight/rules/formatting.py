@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 _NUMBER_WORDS: Final = (
@@ -88,6 +88,11 @@ def format_fraction(fraction: float) -> str:
         if abs(fraction - exact) < 0.04:
             return word
     return format_percent(fraction)
+
+
+def median_low(values: Sequence[float]) -> float:
+    """Like `statistics.median_low`, whose import would slow down every run of ``doctor``."""
+    return sorted(values)[(len(values) - 1) // 2]
 
 
 def format_prefix(prefix: bytes) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from statistics import median_low
 from typing import Final
 
 from kvorum._operations.sidecar.insight.rules import commands, remediation
@@ -14,6 +13,7 @@ from kvorum._operations.sidecar.insight.rules.formatting import (
     format_percent,
     format_size,
     join_names,
+    median_low,
 )
 from kvorum._operations.sidecar.insight.rules.thresholds import SLOW_FSYNC_SECONDS
 from kvorum._wire.pb import insightpb as pb
