@@ -29,6 +29,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from kvorum._common.lazy_exports import make_lazy_getattr
+
 # Type checkers and editors do not run `__getattr__` below. For them, ``as`` marks a name that can
 # be imported from here.
 if TYPE_CHECKING:
@@ -107,20 +109,8 @@ else:
         " StrOrBytes WatchEvent",
         "txn_ops": "Condition Delete Get Key KeyField Put TxnOp",
     }
-    _MODULE_BY_EXPORT = {
-        name: module for module, names in _EXPORTS_BY_MODULE.items() for name in names.split()
-    }
-    __all__ = list(_MODULE_BY_EXPORT)
-
-    def __getattr__(name):
-        if name not in _MODULE_BY_EXPORT:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from importlib import import_module
-
-        value = globals()[name] = getattr(
-            import_module(f"{__name__}.{_MODULE_BY_EXPORT[name]}"), name
-        )
-        return value
+    __all__ = [name for names in _EXPORTS_BY_MODULE.values() for name in names.split()]
+    __getattr__ = make_lazy_getattr(__name__, _EXPORTS_BY_MODULE)
 
     def __dir__():
         return sorted({*globals(), *__all__})

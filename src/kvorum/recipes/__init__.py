@@ -21,20 +21,47 @@ Each recipe also has an async version with the same methods and arguments, for `
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from kvorum._common.lazy_exports import make_lazy_getattr
 from kvorum._toolkit.listing.pages import QueueItem, QueuePage
-from kvorum.recipes.aio.barriers import AsyncBarrier
-from kvorum.recipes.aio.counters import AsyncCounter
-from kvorum.recipes.aio.partitions import AsyncPartitionAssignment, AsyncPartitions
-from kvorum.recipes.aio.queues import AsyncQueue
-from kvorum.recipes.aio.rate_limiter import AsyncRateLimiter
-from kvorum.recipes.aio.shared_locks import AsyncReadWriteLock, AsyncSemaphore
-from kvorum.recipes.blocking.barriers import Barrier
-from kvorum.recipes.blocking.counters import Counter
-from kvorum.recipes.blocking.partitions import PartitionAssignment, Partitions
-from kvorum.recipes.blocking.queues import Queue
-from kvorum.recipes.blocking.rate_limiter import RateLimiter
-from kvorum.recipes.blocking.shared_locks import ReadWriteLock, Semaphore
-from kvorum.recipes.claim_types import Claim, Job, Partition
+
+# Most programs use only a few recipes, and only one version of each.
+if TYPE_CHECKING:
+    from kvorum.recipes.aio.barriers import AsyncBarrier
+    from kvorum.recipes.aio.counters import AsyncCounter
+    from kvorum.recipes.aio.partitions import AsyncPartitionAssignment, AsyncPartitions
+    from kvorum.recipes.aio.queues import AsyncQueue
+    from kvorum.recipes.aio.rate_limiter import AsyncRateLimiter
+    from kvorum.recipes.aio.shared_locks import AsyncReadWriteLock, AsyncSemaphore
+    from kvorum.recipes.blocking.barriers import Barrier
+    from kvorum.recipes.blocking.counters import Counter
+    from kvorum.recipes.blocking.partitions import PartitionAssignment, Partitions
+    from kvorum.recipes.blocking.queues import Queue
+    from kvorum.recipes.blocking.rate_limiter import RateLimiter
+    from kvorum.recipes.blocking.shared_locks import ReadWriteLock, Semaphore
+    from kvorum.recipes.claim_types import Claim, Job, Partition
+else:
+    _EXPORTS_BY_MODULE = {
+        "aio.barriers": "AsyncBarrier",
+        "aio.counters": "AsyncCounter",
+        "aio.partitions": "AsyncPartitionAssignment AsyncPartitions",
+        "aio.queues": "AsyncQueue",
+        "aio.rate_limiter": "AsyncRateLimiter",
+        "aio.shared_locks": "AsyncReadWriteLock AsyncSemaphore",
+        "blocking.barriers": "Barrier",
+        "blocking.counters": "Counter",
+        "blocking.partitions": "PartitionAssignment Partitions",
+        "blocking.queues": "Queue",
+        "blocking.rate_limiter": "RateLimiter",
+        "blocking.shared_locks": "ReadWriteLock Semaphore",
+        "claim_types": "Claim Job Partition",
+    }
+    __getattr__ = make_lazy_getattr(__name__, _EXPORTS_BY_MODULE)
+
+    def __dir__():
+        return sorted({*globals(), *__all__})
+
 
 __all__ = [
     "AsyncBarrier",

@@ -14,7 +14,8 @@ pytestmark = pytest.mark.realtime
     ("statement", "unwanted"),
     [
         ("from kvorum import Client", {"asyncio", "hashlib", "ssl"}),
-        ("import kvorum.recipes", {"hashlib", "statistics", "kvorum._toolkit.task_queue"}),
+        ("from kvorum.recipes import *", {"hashlib", "statistics", "kvorum._toolkit.task_queue"}),
+        ("from kvorum.recipes import Counter", {"kvorum._toolkit.job_queue"}),
     ],
 )
 def test_slow_modules_are_not_imported(
