@@ -84,6 +84,10 @@ class Publisher:
         self._unfinished: _Call | None = None
         """The last call, if it has failed, but may have sent something."""
 
+    @property
+    def has_unfinished_call(self) -> bool:
+        return self._unfinished is not None
+
     def list_unfinished(self, body: bytes) -> list[Message | Broadcast]:
         """Return what to publish in order to retry the last call, if it had this body."""
         messages = self._unfinished.messages if self._unfinished else ()

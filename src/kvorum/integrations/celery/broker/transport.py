@@ -11,7 +11,7 @@ from typing import Any, Final
 from kombu.transport import virtual
 
 from kvorum._toolkit.lowlevel import get_view
-from kvorum.client import OutcomeUnknown, Unavailable
+from kvorum.client import AccessDenied, OutcomeUnknown, Unavailable
 from kvorum.integrations.celery.accepted_work import is_accepted_work, is_in_task
 from kvorum.integrations.celery.broker.base_transport import BaseTransport
 from kvorum.integrations.celery.broker.channel import Channel
@@ -53,7 +53,12 @@ class Transport(BaseTransport):
         # A task's message waits for the server, and its process may not have needed one yet.
         is_running_worker = is_accepted_work() and get_view(self.db).session.has_reached_server
         if not (is_in_task() or is_running_worker):
-            self.heartbeat_check(self)
+            try:
+                self.heartbeat_check(self)
+            except AccessDenied:
+                # If kombu reconnects to retry a message, this would claim that it was not sent.
+                if not self.publisher.has_unfinished_call:
+                    raise
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
