@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum._cli.ctl.cluster_command_definitions import CLUSTER_COMMANDS
-from kvorum._cli.ctl.key_command_definitions import FROM_KEY_FLAG, KEY_COMMANDS, PREFIX_FLAG
 from kvorum._cli.framework.argparser import (
     BOOL,
     DURATION,
@@ -18,12 +16,16 @@ from kvorum._cli.framework.argparser import (
     set_help_section,
 )
 from kvorum._cli.framework.runner import (
+    ARCHIVE_FLAGS,
     COMPLETION_COMMAND,
+    EXPORT_FLAGS,
     HELP_COMMAND,
+    KEY_FLAGS,
     VERSION_COMMAND,
     VERSION_FLAG,
 )
 
+_KEY_COMPLETER: Final = ".ctl.key_completion:complete_keys"
 _OUTPUT_FORMATS: Final = ("fields", "json", "protobuf", "simple", "table")
 
 GLOBAL_FLAGS: Final = (
@@ -73,6 +75,452 @@ GLOBAL_FLAGS: Final = (
     ),
 )
 
+_PREFIX_FLAG: Final = Flag("prefix", BOOL, "all keys that start with this one")
+_FROM_KEY_FLAG: Final = Flag("from-key", BOOL, "this key and all keys after it")
+_PREV_KV_FLAG: Final = Flag("prev-kv", BOOL, "also print the previous value")
+_CLUSTER_FLAG: Final = Flag(
+    "cluster", BOOL, "use all members of the cluster instead of --endpoints"
+)
+_CONSISTENCY_FLAG: Final = Flag(
+    "consistency",
+    STRING,
+    "l (linearizable) for the latest data; s (serializable) for one member's data, which "
+    "may be outdated",
+    default="l",
+    choices=("l", "s"),
+)
+
+GET_COMMAND: Final = Command(
+    "get <key> [range_end]",
+    "Print a key or a range of keys",
+    ".ctl.kv_commands:run_get",
+    _CONSISTENCY_FLAG,
+    Flag("count-only", BOOL, "print only the number of keys; requires -w fields"),
+    _FROM_KEY_FLAG,
+    Flag("keys-only", BOOL, "print only the keys"),
+    Flag("limit", INT, "maximum number of keys"),
+    Flag("max-create-rev", INT, "only keys created at this revision or earlier"),
+    Flag("max-mod-rev", INT, "only keys last changed at this revision or earlier"),
+    Flag("min-create-rev", INT, "only keys created at this revision or later"),
+    Flag("min-mod-rev", INT, "only keys last changed at this revision or later"),
+    Flag("order", STRING, "sort order: ASCEND or DESCEND", choices=("ASCEND", "DESCEND")),
+    _PREFIX_FLAG,
+    Flag("print-value-only", BOOL, "print only the values; requires -w simple"),
+    Flag("rev", INT, "read the data as of this revision"),
+    Flag(
+        "sort-by",
+        STRING,
+        "sort by CREATE, KEY, MODIFY, VALUE or VERSION",
+        choices=("CREATE", "KEY", "MODIFY", "VALUE", "VERSION"),
+    ),
+    Flag("stream", BOOL, "receive the result in parts; requires etcd 3.7 or Kvorum"),
+    complete=_KEY_COMPLETER,
+)
+PUT_COMMAND: Final = Command(
+    "put <key> <value, or standard input>",
+    "Write a key",
+    ".ctl.kv_commands:run_put",
+    Flag("ignore-lease", BOOL, "keep the lease of the key"),
+    Flag("ignore-value", BOOL, "keep the value of the key"),
+    Flag("lease", STRING, "hexadecimal ID of the lease to attach the key to", default="0"),
+    _PREV_KV_FLAG,
+    complete=_KEY_COMPLETER,
+)
+DELETE_COMMAND: Final = Command(
+    "del <key> [range_end]",
+    "Delete a key or a range of keys",
+    ".ctl.kv_commands:run_delete",
+    _FROM_KEY_FLAG,
+    _PREFIX_FLAG,
+    _PREV_KV_FLAG,
+    Flag("range", BOOL, "delete a range without waiting 2s first"),
+    complete=_KEY_COMPLETER,
+)
+WATCH_COMMAND: Final = Command(
+    "watch [key] [range_end] [-- command args...]",
+    "Print changes to a key or a range, or run a command for each change",
+    ".ctl.watch:run_watch",
+    Flag("interactive", BOOL, "read watch commands from standard input", short="i"),
+    _PREFIX_FLAG,
+    _PREV_KV_FLAG,
+    Flag("progress-notify", BOOL, "print progress notifications while there are no changes"),
+    Flag("rev", INT, "start at this revision"),
+    complete=_KEY_COMPLETER,
+)
+_KEY_COMMANDS: Final = (
+    Command(
+        "compaction <revision>",
+        "Delete the history before a revision",
+        ".ctl.kv_commands:run_compaction",
+        Flag("physical", BOOL, "wait until the history has been deleted from the database"),
+    ),
+    DELETE_COMMAND,
+    Command(
+        "edit <key>",
+        "Edit a value in your editor",
+        ".ctl.edit_value:run_edit",
+        complete=_KEY_COMPLETER,
+    ),
+    Command(
+        "export [prefix]",
+        "Print all keys with a prefix as JSON or YAML",
+        ".ctl.import_export:run_export",
+        *EXPORT_FLAGS,
+        complete=_KEY_COMPLETER,
+    ),
+    GET_COMMAND,
+    Command(
+        "history [prefix]",
+        "Show who wrote or deleted keys, and when",
+        ".ctl.history:run_history",
+        Flag("after", UINT, "show changes after this revision, instead of --since"),
+        Flag("since", DURATION, "how far to look back", default=3600.0),
+        complete=_KEY_COMPLETER,
+    ),
+    Command(
+        "import [file, or standard input]",
+        "Write the keys from a JSON or YAML file, as export creates it",
+        ".ctl.import_export:run_import",
+        Flag("prefix", STRING, "add this prefix to each key"),
+    ),
+    Command(
+        "lease",
+        "Manage leases",
+        commands=(
+            Command(
+                "grant <ttl>",
+                "Create a lease with a time to live in seconds",
+                ".ctl.lease_commands:run_lease_grant",
+            ),
+            Command(
+                "keep-alive <lease id>",
+                "Renew a lease until you press Ctrl-C",
+                ".ctl.lease_commands:run_lease_keep_alive",
+                Flag("once", BOOL, "renew the lease only once"),
+            ),
+            Command("list", "List all leases", ".ctl.lease_commands:run_lease_list"),
+            Command(
+                "revoke <lease id>",
+                "Revoke a lease and delete its keys",
+                ".ctl.lease_commands:run_lease_revoke",
+            ),
+            Command(
+                "timetolive <lease id>",
+                "Show the remaining time of a lease",
+                ".ctl.lease_commands:run_lease_timetolive",
+                Flag("keys", BOOL, "also print the keys attached to the lease"),
+            ),
+        ),
+    ),
+    PUT_COMMAND,
+    Command(
+        "tree [prefix]",
+        "Show keys as a tree, split at slashes",
+        ".ctl.key_tree:run_tree",
+        Flag("depth", INT, "maximum number of levels; below them, only count the keys"),
+        complete=_KEY_COMPLETER,
+    ),
+    Command(
+        "undo <prefix>",
+        "Return all keys with a prefix to an earlier state; shows the changes and asks first",
+        ".ctl.undo:run_undo",
+        Flag(
+            "at",
+            STRING,
+            "revision or UTC time to return to, such as 10:42:00 or '2026-12-20 10:42:00'",
+        ),
+        Flag("from", STRING, "backup archive to read from, if the history was compacted"),
+        Flag(
+            "leased",
+            BOOL,
+            "include keys with a lease: restore old ones without it, delete new ones",
+        ),
+        Flag("yes", BOOL, "do not ask for confirmation"),
+        *ARCHIVE_FLAGS,
+        complete=_KEY_COMPLETER,
+    ),
+    Command(
+        "txn",
+        "Run a transaction from standard input",
+        ".ctl.txn:run_txn",
+        Flag("interactive", BOOL, "show prompts for each part of the transaction", short="i"),
+    ),
+    WATCH_COMMAND,
+)
+
+_PEER_URLS_FLAG: Final = Flag(
+    "peer-urls", STRING, "URLs at which other members can reach it, separated by commas"
+)
+_CLUSTER_COMMANDS: Final = (
+    Command(
+        "alarm",
+        "List or clear alarms",
+        commands=(
+            Command(
+                "disarm",
+                "Clear all alarms",
+                ".ctl.alarm_downgrade_leader_commands:run_alarm_disarm",
+            ),
+            Command(
+                "list", "List all alarms", ".ctl.alarm_downgrade_leader_commands:run_alarm_list"
+            ),
+        ),
+    ),
+    Command(
+        "autopilot",
+        "Show, pause or resume the cluster's automatic maintenance",
+        commands=(
+            Command(
+                "pause",
+                "Stop the autopilot from acting until you resume it",
+                ".ctl.autopilot_commands:run_autopilot_pause",
+            ),
+            Command(
+                "resume",
+                "Let the autopilot act again",
+                ".ctl.autopilot_commands:run_autopilot_resume",
+            ),
+            Command(
+                "status",
+                "Show what the autopilot is doing, and what it has done",
+                ".ctl.autopilot_commands:run_autopilot_status",
+            ),
+        ),
+    ),
+    Command(
+        "backup",
+        "Manage continuous backups, including those of etcd clusters",
+        commands=(
+            Command(
+                "choose CLUSTER[/TIMELINE] ARCHIVE [archive]",
+                "Choose the cluster to restore, if an archive has several lines of history",
+                ".ctl.backup_choose:run_backup_choose",
+                Flag("at", UINT, "give up the writes after this revision of the timeline"),
+                *KEY_FLAGS,
+                Flag(
+                    "signing-key",
+                    STRING,
+                    "sign with the key in this file (default: the key of this machine's member)",
+                ),
+            ),
+            Command(
+                "list [archive]",
+                "Show the lines of history, and the times that can be restored",
+                ".ctl.backup_commands:run_backup_list",
+            ),
+            Command("now", "Take a full backup now", ".ctl.backup_commands:run_backup_now"),
+            Command(
+                "run",
+                "Back up a Kvorum or etcd cluster from this machine until you press Ctrl-C",
+                ".ctl.backup_commands:run_continuous_backup",
+                Flag("full", DURATION, "interval between full backups", default=86400.0),
+                Flag("keep", STRING, "which backups to keep, like the server's --backup-keep"),
+                Flag(
+                    "recipient",
+                    STRING,
+                    "public key (age) to encrypt for, like the server's --backup-recipient",
+                ),
+                Flag(
+                    "signing-key",
+                    STRING,
+                    "file with the key that signs backups, like the server's --backup-signing-key",
+                ),
+                Flag(
+                    "to",
+                    STRING,
+                    "where to store the backups, such as s3://bucket/prefix",
+                    required=True,
+                ),
+                Flag(
+                    "work-dir",
+                    STRING,
+                    "directory for data that is not uploaded yet",
+                    default="~/.local/state/kvorum-backup",
+                ),
+            ),
+            Command(
+                "test [archive]",
+                "Read the newest backup and compare it with the cluster",
+                ".ctl.backup_commands:run_backup_test",
+                *ARCHIVE_FLAGS,
+            ),
+        ),
+    ),
+    Command(
+        "config",
+        "Show or change the cluster's quota, history and log level, without a restart",
+        commands=(
+            Command(
+                "get [name]",
+                "Show all settings, or one value",
+                ".ctl.config_commands:run_config_get",
+            ),
+            Command(
+                "reset <name>",
+                "Return a setting to the value that a new cluster gets",
+                ".ctl.config_commands:run_config_reset",
+            ),
+            Command(
+                "set <name> <value>",
+                "Change quota-backend-bytes, auto-compaction-retention or log-level",
+                ".ctl.config_commands:run_config_set",
+            ),
+        ),
+    ),
+    Command(
+        "defrag",
+        "Release unused space in the members' databases",
+        ".ctl.endpoint_commands:run_defrag",
+        _CLUSTER_FLAG,
+    ),
+    Command(
+        "doctor",
+        "Diagnose the cluster and suggest fixes; exits with 1 for warnings and 2 for failures",
+        ".ctl.doctor.command:run_doctor",
+        Flag("release", STRING, "fail unless every member runs this version of Kvorum"),
+    ),
+    Command(
+        "downgrade",
+        "Downgrade the cluster to an earlier version",
+        commands=(
+            Command(
+                "cancel", "Cancel a downgrade", ".ctl.alarm_downgrade_leader_commands:run_downgrade"
+            ),
+            Command(
+                "enable <version>",
+                "Start a downgrade",
+                ".ctl.alarm_downgrade_leader_commands:run_downgrade",
+            ),
+            Command(
+                "validate <version>",
+                "Check whether a downgrade is possible",
+                ".ctl.alarm_downgrade_leader_commands:run_downgrade",
+            ),
+        ),
+    ),
+    Command(
+        "endpoint",
+        "Check members individually",
+        shared_flags=(_CLUSTER_FLAG,),
+        commands=(
+            Command(
+                "hashkv",
+                "Show a hash of each member's keys and their history",
+                ".ctl.endpoint_commands:run_endpoint_hashkv",
+                Flag("rev", INT, "last revision to include; 0 means the newest"),
+            ),
+            Command(
+                "health",
+                "Check whether members can serve requests",
+                ".ctl.endpoint_commands:run_endpoint_health",
+                Flag("wait", DURATION, "how long to wait until all members are healthy"),
+            ),
+            Command(
+                "status",
+                "Show each member's version, database size and Raft status",
+                ".ctl.endpoint_commands:run_endpoint_status",
+            ),
+        ),
+    ),
+    Command(
+        "events",
+        "Show events in the cluster, such as changes of leaders, members, alarms and users",
+        ".ctl.cluster_events:run_events",
+        Flag("since", DURATION, "how far to look back", default=3600.0),
+    ),
+    Command(
+        "queues [text]",
+        "Show the queues whose names contain a text, or list, delete and retry the tasks of one",
+        ".ctl.queues:run_queues",
+        Flag("metrics", BOOL, "print the metrics of /metrics/queues instead"),
+        Flag("list", BOOL, "list the tasks or jobs of the queue with this name"),
+        Flag("arguments", BOOL, "with --list, also show the beginning of their arguments"),
+        Flag("limit", INT, "with --list, the size of a page; at most 1000", default=50),
+        Flag("start", STRING, "with --list, where the page starts; the previous page shows this"),
+        Flag("delete", STRING, "ID of a task or job to delete from the queue with this name"),
+        Flag("retry", STRING, "ID of a task or job that was set aside, to put back in its queue"),
+        Flag("prefix", STRING, "prefix of the queue's keys, if several queues have its name"),
+    ),
+    Command(
+        "member",
+        "Manage the members of the cluster",
+        commands=(
+            Command(
+                "add <name>",
+                "Add a member before you start it",
+                ".ctl.member_commands:run_member_add",
+                Flag("learner", BOOL, "add it as a learner, which cannot vote yet"),
+                _PEER_URLS_FLAG,
+            ),
+            Command(
+                "list",
+                "List the members",
+                ".ctl.member_commands:run_member_list",
+                _CONSISTENCY_FLAG,
+            ),
+            Command(
+                "promote <member id>",
+                "Promote a learner to a voting member",
+                ".ctl.member_commands:run_member_promote",
+            ),
+            Command(
+                "remove <member id>", "Remove a member", ".ctl.member_commands:run_member_remove"
+            ),
+            Command(
+                "replace <name> [replacement name]",
+                "Replace a member, whether or not it is running",
+                ".ctl.member_token_replace:run_member_replace",
+            ),
+            Command(
+                "token",
+                "Print a token that lets one machine join with `kvorum up --join`",
+                ".ctl.member_token_replace:run_member_token",
+            ),
+            Command(
+                "update <member id>",
+                "Change the peer URLs of a member",
+                ".ctl.member_commands:run_member_update",
+                _PEER_URLS_FLAG,
+            ),
+        ),
+    ),
+    Command(
+        "move-leader <member id>",
+        "Transfer leadership to another member",
+        ".ctl.alarm_downgrade_leader_commands:run_move_leader",
+    ),
+    Command(
+        "recover",
+        "Create a new cluster from the member on this machine, after the majority was lost",
+        ".ctl.recover:run_recover",
+        Flag("yes", BOOL, "confirm that the missing members are stopped for good, without asking"),
+    ),
+    Command(
+        "snapshot",
+        "Save snapshots",
+        commands=(
+            Command(
+                "save <file>",
+                "Save a member's database to a file",
+                ".ctl.snapshot_save:run_snapshot_save",
+            ),
+        ),
+    ),
+    Command(
+        "top",
+        "Show live statistics: members, requests, latencies, alarms and the busiest keys",
+        ".ctl.top:run_top",
+        Flag("interval", DURATION, "interval between updates", default=1.0),
+        Flag("once", BOOL, "print the statistics once, then exit"),
+    ),
+    Command(
+        "ui",
+        "Open the dashboard in a browser, logged in and without a certificate warning",
+        ".ctl.ui:run_ui",
+        Flag("no-browser", BOOL, "only print the link"),
+    ),
+)
+
 _CONCURRENCY_COMMANDS: Final = (
     Command(
         "elect <name> [proposal]",
@@ -88,7 +536,7 @@ _CONCURRENCY_COMMANDS: Final = (
     ),
 )
 
-_PERMISSION_RANGE_FLAGS: Final = (FROM_KEY_FLAG, PREFIX_FLAG)
+_PERMISSION_RANGE_FLAGS: Final = (_FROM_KEY_FLAG, _PREFIX_FLAG)
 _PASSWORD_PROMPT_FLAG: Final = Flag(
     "interactive", BOOL, "ask for the password interactively", default=True
 )
@@ -255,8 +703,8 @@ ROOT_COMMAND: Final = Command(
     VERSION_FLAG,
     shared_flags=GLOBAL_FLAGS,
     commands=(
-        *set_help_section("Keys and values", *KEY_COMMANDS),
-        *set_help_section("The cluster", *CLUSTER_COMMANDS),
+        *set_help_section("Keys and values", *_KEY_COMMANDS),
+        *set_help_section("The cluster", *_CLUSTER_COMMANDS),
         *set_help_section("Locks and elections", *_CONCURRENCY_COMMANDS),
         *set_help_section("Users and roles", *_USER_COMMANDS),
         *_OTHER_COMMANDS,

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from kvorum._cli.ctl import kv_commands
+from kvorum._cli.ctl.command_definitions import DELETE_COMMAND, GET_COMMAND, PUT_COMMAND
 from kvorum._cli.ctl.connection import Connection, encode_arg, require_args
-from kvorum._cli.ctl.key_command_definitions import DELETE_COMMAND, GET_COMMAND, PUT_COMMAND
 from kvorum._cli.ctl.printer import check_output_format, format_key_values, print_response
 from kvorum._cli.ctl.tokenizer import QUOTED_PATTERN, split_words, unquote_go_string
 from kvorum._cli.framework.argparser import Invocation, collect_flags, parse_flags
