@@ -220,7 +220,8 @@ def test_elect_listen_prints_each_leader(runner: EtcdctlAndKvorumctlRunner) -> N
             command.wait_for_output(proposal)
         leader.stop()
     expected, actual = (command.stop() for command in listeners)
-    assert actual == expected
+    # etcdctl logs a warning if it is interrupted during a request.
+    assert actual == expected._replace(error="")
 
 
 def test_losing_lock_terminates_its_command(
